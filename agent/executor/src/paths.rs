@@ -1,5 +1,7 @@
 //! Paths in a project's directory, which have the form `./conf/site.conf`.
 
+pub mod text;
+
 use std::{
     collections::{BTreeSet, btree_set},
     fs::File,
@@ -17,7 +19,7 @@ const MAX_NAMED: usize = 8;
 /// A set of paths, in which a directory stands for everything below it.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(transparent)]
-pub struct Paths(BTreeSet<PathBuf>);
+pub struct Paths(#[serde(with = "text::list")] BTreeSet<PathBuf>);
 
 impl Paths {
     pub fn insert(&mut self, path: impl Into<PathBuf>) -> bool {

@@ -2,10 +2,10 @@
 
 pub mod compose;
 pub mod data;
-pub mod docker;
 pub mod files;
 pub mod images;
 pub mod system;
+pub mod docker;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 

@@ -10,10 +10,11 @@ use std::{
 };
 
 use anyhow::Context as _;
+use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::paths::checksum;
+use crate::paths::{checksum, text};
 
 /// The entries of a directory, by paths that start with `./`.
 pub type Tree = BTreeMap<PathBuf, Entry>;
@@ -24,7 +25,7 @@ pub struct Entry {
     pub mode: u32,
     pub owner: Owner,
     pub modified: i64,
-    /// The size, which is known only on this host.
+    /// The size of a regular file.
     pub bytes: u64,
     /// Whether the entry is a link on another host that leads nowhere.
     pub is_dangling: bool,
@@ -37,7 +38,7 @@ pub enum Content {
     /// A regular file with this checksum.
     File(String),
     /// A symbolic link to this target.
-    Link(PathBuf),
+    Link(#[serde(with = "text")] PathBuf),
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -103,7 +104,7 @@ pub fn read(
 }
 
 impl Entry {
-    fn read(path: &Path, metadata: &Metadata) -> io::Result<Self> {
+    pub(crate) fn read(path: &Path, metadata: &Metadata) -> io::Result<Self> {
         let content = if metadata.is_dir() {
             Content::Directory
         } else if metadata.is_symlink() {
@@ -111,14 +112,18 @@ impl Entry {
         } else {
             Content::File(checksum(path)?)
         };
-        Ok(Self {
+        Ok(Self::new(content, metadata))
+    }
+
+    pub(crate) fn new(content: Content, metadata: &Metadata) -> Self {
+        Self {
             content,
             mode: metadata.mode() & 0o7777,
             owner: Owner { uid: metadata.uid(), gid: metadata.gid() },
             modified: metadata.mtime(),
             bytes: if metadata.is_file() { metadata.len() } else { 0 },
             is_dangling: false,
-        })
+        }
     }
 
     pub fn is_directory(&self) -> bool {
@@ -152,7 +157,7 @@ impl fmt::Display for Content {
         match self {
             Self::Directory => formatter.write_str("directory"),
             Self::File(checksum) => write!(formatter, "file {checksum}"),
-            Self::Link(target) => write!(formatter, "link {}", target.display()),
+            Self::Link(target) => write!(formatter, "link {}", text::encode(target)),
         }
     }
 }
@@ -163,6 +168,17 @@ impl fmt::Display for Owner {
     }
 }
 
-fn unreadable(path: &Path) -> String {
+/// Turns the error for a path that leads nowhere into `None`.
+pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) => match error.raw_os_error().map(Errno::from_raw) {
+            Some(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => Ok(None),
+            _ => Err(error),
+        },
+    }
+}
+
+pub(crate) fn unreadable(path: &Path) -> String {
     format!("cannot read {}", path.display())
 }

@@ -1,10 +1,15 @@
 //! Requests for the project's files.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{paths::Paths, tree::Owner};
+use crate::{
+    paths::{Paths, text},
+    tree::Owner,
+};
+
+pub const BACKUP_SUFFIX: &str = ".before-weft";
 
 /// Returns the first of `candidates` that has `file`, or else the first that can be created. Returns
 /// `None` if the SSH user cannot write it. A relative candidate is in that user's home.
@@ -58,10 +63,12 @@ pub struct DescribeFiles {
     pub paths: Paths,
 }
 
-/// Lists the files at or below `path`. Returns `None` if there are more than `limit`.
+/// Lists the files at or below `path`. Returns `None` if there are more than `limit`, or if a
+/// file server forbids the listing.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct ListFiles {
     pub directory: String,
+    #[serde(with = "text")]
     pub path: PathBuf,
     pub limit: usize,
 }
@@ -71,6 +78,7 @@ pub struct ListFiles {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct StampFiles {
     pub directory: String,
+    #[serde(with = "text::list")]
     pub paths: Vec<PathBuf>,
 }
 
@@ -97,21 +105,36 @@ pub struct InstallFiles {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub enum InstallStep {
     /// Renames a file to `NAME.before-weft`.
-    BackUp(PathBuf),
+    BackUp(#[serde(with = "text")] PathBuf),
     /// Sets a path aside.
-    Remove(PathBuf),
+    Remove(#[serde(with = "text")] PathBuf),
     /// Removes a directory if it is empty.
-    Prune(PathBuf),
+    Prune(#[serde(with = "text")] PathBuf),
     /// Links a file's present version into the directory for the files that are set aside.
-    Preserve(PathBuf),
+    Preserve(#[serde(with = "text")] PathBuf),
     CreateDirectory {
+        #[serde(with = "text")]
         path: PathBuf,
         mode: u32,
         owner: Owner,
     },
     Adjust {
+        #[serde(with = "text")]
         path: PathBuf,
         mode: u32,
         owner: Owner,
     },
+}
+
+impl InstallStep {
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::BackUp(path)
+            | Self::Remove(path)
+            | Self::Prune(path)
+            | Self::Preserve(path)
+            | Self::CreateDirectory { path, .. }
+            | Self::Adjust { path, .. } => path,
+        }
+    }
 }

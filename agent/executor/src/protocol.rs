@@ -1,9 +1,9 @@
 //! The requests that an executor accepts, each with the type of its response.
 
-pub mod compose;
 pub mod data;
 pub mod files;
 pub mod images;
+pub mod compose;
 pub mod system;
 pub mod docker;
 
@@ -87,9 +87,11 @@ requests! {
     images::InspectImages -> Vec<Option<images::Image>>,
     images::ListImages -> Vec<images::Image>,
     images::PullImage -> images::Image,
+    images::ProveImage -> Result<images::Image, String>,
     images::TagImage -> (),
     images::SaveImage -> (),
     images::LoadImage -> Result<images::Image, String>,
+    images::BuildInPlace -> (),
     images::BuildArchive -> (),
     images::RemoveDrafts -> (),
 }

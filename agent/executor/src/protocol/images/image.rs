@@ -2,6 +2,9 @@
 //!
 //! An image's ID differs between Docker's two image stores, and its digest does not survive a
 //! `docker load`. Its fingerprint covers what a container sees: the layers and the configuration.
+//!
+//! Before Docker 29.1.2, the containerd store reports neither for an image that lacks a layer. All
+//! such images would look alike, so their ID serves as their fingerprint.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +18,10 @@ pub struct Image {
     /// The ID, which is valid only on the host that reported it.
     pub id: String,
     pub fingerprint: String,
+    /// Empty if Docker cannot describe the image.
     pub layers: Vec<String>,
+    /// A value for `--platform`, such as `linux/arm/v7`.
+    pub platform: String,
     /// References of the form `REPOSITORY@DIGEST`, by which a registry may have the image.
     pub digests: Vec<String>,
     /// The paths that it declares as volumes.
@@ -42,10 +48,22 @@ impl From<Value> for Image {
 
         let layers = strings(&inspection["RootFS"]["Layers"]);
         let identity = json!([inspection["Os"], inspection["Architecture"], layers, config]);
+        let id = inspection["Id"].as_str().unwrap_or_default().to_owned();
+        let fingerprint = if layers.is_empty() {
+            id.clone()
+        } else {
+            hex::encode(Sha256::digest(identity.to_string()))
+        };
+
+        let platform: Vec<_> = ["Os", "Architecture", "Variant"]
+            .into_iter()
+            .filter_map(|key| inspection[key].as_str().filter(|part| !part.is_empty()))
+            .collect();
         Self {
-            id: inspection["Id"].as_str().unwrap_or_default().into(),
-            fingerprint: hex::encode(Sha256::digest(identity.to_string())),
+            id,
+            fingerprint,
             layers,
+            platform: platform.join("/"),
             digests: strings(&inspection["RepoDigests"]),
             volumes: inspection["Config"]["Volumes"]
                 .as_object()
@@ -114,6 +132,14 @@ mod tests {
 
         assert!(classic.is_same(&image("2", json!({"Env": ["A=1"]}))));
         assert!(!classic.is_same(&image("1", json!({"Env": ["A=2"]}))));
+    }
+
+    #[test]
+    fn images_that_docker_cannot_describe_differ() {
+        let image = |id| Image::from(json!({"Id": id, "Config": null, "RootFS": {}}));
+
+        assert!(!image("database").is_same(&image("cache")));
+        assert!(image("database").is_same(&image("database")));
     }
 
     /// Hosts store fingerprints in `images.json`, so a change would rebuild every image.

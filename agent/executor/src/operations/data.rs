@@ -1,1 +1,232 @@
-//! Carries out the [data requests](crate::protocol::data).
+//! Carries out the [data requests](crate::protocol::data), all as root.
+
+mod archive;
+mod marker;
+mod places;
+mod probe;
+mod checksums;
+mod records;
+mod attributes;
+mod directories;
+mod mounts;
+mod entries;
+
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use nix::fcntl::{Flock, FlockArg};
+
+use self::probe::Stores;
+use super::{Account, Operation, step::Step};
+use crate::protocol::data::{
+    Attach, DigestData, FingerprintData, Marker, MeasureData, Probe, ProbePaths, ReadInode,
+    ReadRecords, ReceiveData, RemovePlaceholder, RepairVolume, Retire, SendData, VerifyCopy,
+    WriteRecord,
+};
+
+/// Returns the project's store for `path`: a directory that only root may enter, and to which the
+/// path can be renamed. Neither has to exist.
+pub(super) fn store_for(project: &str, path: &Path) -> anyhow::Result<PathBuf> {
+    Stores::read(project)?.store_for(path)
+}
+
+impl Operation for ReadRecords {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Vec<Option<String>>> {
+        let _turn = wait_for_turn()?;
+        let directory = records::directory(&step.host.project);
+        self.names.iter().map(|name| records::read(&directory, name)).collect()
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for WriteRecord {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
+        let _turn = wait_for_turn()?;
+        records::write(&records::directory(&step.host.project), &self.name, &self.json)
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for ProbePaths {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Vec<Probe>> {
+        let _turn = wait_for_turn()?;
+        let stores = Stores::read(&step.host.project)?;
+        let directory = Path::new(&self.directory);
+        self.paths.iter().map(|path| stores.probe(directory, Path::new(path))).collect()
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for MeasureData {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<u64> {
+        let _turn = wait_for_turn()?;
+        probe::measure(step.host, Path::new(&self.path))
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for FingerprintData {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
+        let _turn = wait_for_turn()?;
+        checksums::fingerprint(step.host, Path::new(&self.path))
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for DigestData {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
+        let _turn = wait_for_turn()?;
+        checksums::digest(step.host, Path::new(&self.path))
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for SendData {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
+        let _turn = wait_for_turn()?;
+        archive::send(step.host, Path::new(&self.path), step.output)
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for ReceiveData {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
+        let _turn = wait_for_turn()?;
+        archive::receive(step.host, Path::new(&self.store), step.input)
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for VerifyCopy {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
+        let _turn = wait_for_turn()?;
+        archive::verify(step.host, Path::new(&self.store), Path::new(&self.copy), step.input)
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for Retire {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
+        let _turn = wait_for_turn()?;
+        let place = Path::new(&self.place);
+        places::retire(place, Path::new(&self.copy))?;
+        if self.leaves_placeholder {
+            places::put_placeholder(step.host, place)?;
+        }
+        Ok(())
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for RemovePlaceholder {
+    fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
+        let _turn = wait_for_turn()?;
+        places::remove_placeholder(Path::new(&self.place))
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for RepairVolume {
+    fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
+        let _turn = wait_for_turn()?;
+        places::repair_volume(Path::new(&self.place))
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for Attach {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
+        let _turn = wait_for_turn()?;
+        let place = Path::new(&self.place);
+        let copy = Path::new(&self.copy);
+        match &self.aside {
+            Some(aside) => places::attach_volume(step.host, place, copy, Path::new(aside)),
+            None => places::attach(step.host, place, copy),
+        }
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for ReadInode {
+    fn perform(self, _: &mut Step<'_>) -> anyhow::Result<String> {
+        let _turn = wait_for_turn()?;
+        marker::inode(Path::new(&self.path))
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+impl Operation for Marker {
+    fn perform(self, _: &mut Step<'_>) -> anyhow::Result<bool> {
+        let _turn = wait_for_turn()?;
+        marker::apply(self.verb, Path::new(&self.place), &self.name)
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
+    }
+}
+
+/// Waits until no other step works on this host's data. Root's executor can run in a container,
+/// and then outlives the client that held the deployment's lock.
+pub(super) fn wait_for_turn() -> anyhow::Result<Flock<File>> {
+    let failure = || format!("cannot lock {TURN_LOCK}");
+    let file = File::open(TURN_LOCK).with_context(failure)?;
+    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno).with_context(failure)
+}
+
+const TURN_LOCK: &str = "/var/lib/weft-compose/host.env";

@@ -12,5 +12,6 @@ mod operations;
 mod outage;
 mod releases;
 pub(crate) mod site;
+mod source_guide;
 mod store_guide;
 mod updates;

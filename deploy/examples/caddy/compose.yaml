@@ -13,6 +13,8 @@ services:
     labels:
       weft.publish: 80 443
       weft.prefer: standby
+      # Each replica keeps its own certificates.
+      weft.replicated: "true"
       weft.check: tcp:443
 
   web:

@@ -30,6 +30,8 @@ services:
     labels:
       weft.publish: 80 443
       weft.prefer: standby
+      # Each replica keeps its own certificates.
+      weft.replicated: "true"
       weft.check: http:8080/ping
       # Traefik requests a missing certificate only when its configuration changes. The API lists only
       # the active instance, so this internal route changes at each failover.

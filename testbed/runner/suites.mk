@@ -66,7 +66,8 @@ test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Ca
 	WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@)'
 
 RELEASE_SUITES += test-tutorial
-test-tutorial.reads = $(call tests,services) $(TUTORIAL) docs/guides/backup-and-recovery.md docs/*/monitoring.md
+test-tutorial.reads = $(call tests,services) $(TUTORIAL) docs/guides/ingress.md docs/guides/backup-and-recovery.md \
+	docs/*/monitoring.md
 test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and recovery guides as printed, on hosts with systemd, SSH and Docker
 	@deploy/deps.sh packages
 	testbed/programs/systemd-tree target/systemd
@@ -74,9 +75,9 @@ test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and 
 	$(SUITE) 'ignored($@)'
 
 RELEASE_SUITES += test-deploy
-test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-stores.md
+test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-stores.md docs/guides/fixed-source-address.md
 test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and interruptions; SEED=... repeats a run
-	@deploy/deps.sh ssh registry
+	@deploy/deps.sh ssh registry web
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
 	$(SUITE) 'ignored($@)'
 
@@ -99,7 +100,7 @@ test-systemd: deps engine-deps current-programs lab-build ## Test the main featu
 	$(SUITE) 'ignored($@)'
 
 RELEASE_SUITES += test-profiles
-test-profiles.reads = $(call tests,services) testbed/platforms/* $(TUTORIAL)
+test-profiles.reads = $(call tests,services) testbed/platforms/* $(TUTORIAL) docs/guides/ingress.md
 test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble Ubuntu and RHEL servers
 	@deploy/deps.sh profiles
 	testbed/platforms/profile-tree target/platforms ubuntu-like

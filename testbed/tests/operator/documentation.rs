@@ -1,5 +1,5 @@
-//! Runs the `sh` and `console` blocks of README.md and docs/ as written, and checks their output,
-//! links and length.
+//! Runs the `sh` and `console` blocks of README.md and docs/ as written, and checks their output
+//! and links.
 //!
 //! Set `WEFT_PAGES` to a list of paths, such as `docs/guides/dns.md`, to run only those pages.
 

@@ -72,7 +72,7 @@ fn first_steps(given: &Path, install: &str) -> anyhow::Result<()> {
             && !["compose", "curl", "weft status"].iter().any(|it| block.text.contains(it))
     });
     let commands: Vec<_> = steps.flat_map(Block::commands).collect();
-    ensure!(commands.len() == 10, "{commands:?}");
+    ensure!(commands.len() == 9, "{commands:?}");
     for (host, command) in &commands {
         machines[usize::from(*host) - 1].sh(command)?;
     }

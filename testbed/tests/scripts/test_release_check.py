@@ -44,7 +44,7 @@ class Runs(Scratch):
         self.write("shared/module.rs", 'include_str!(\n"../docs/included.md")')
         self.write("target/bin/rustc", "#!/bin/sh\necho 1")
         self.environment["PATH"] = f"{self.root}/target/bin:{self.environment['PATH']}"
-        for name in ["agent/src/main.rs", "docs/guides/ingress.md", "docs/concepts.md", "testbed/sim/main.rs"]:
+        for name in ["agent/src/main.rs", "docs/guides/health-checks.md", "docs/concepts.md", "testbed/sim/main.rs"]:
             self.write(name)
         self.write("Makefile", MAKEFILE)
         self.write(".gitignore", "/target")
@@ -69,7 +69,7 @@ class Runs(Scratch):
             ("docs/concepts.md", []),
             ("docs/reference/limits.md", []),
             ("docs/reference/findings.md", ["test-properties"]),
-            ("docs/guides/ingress.md", ["test-recipes"]),
+            ("docs/guides/health-checks.md", ["test-recipes"]),
             ("testbed/sim/main.rs", ["test-properties", "sim", "test-oldest-rust"]),
             ("testbed/randomised/src/soak/model.rs", ["soak", "test-oldest-rust"]),
             ("testbed/bench/src/paths.rs", ["test-benchmarks", "test-oldest-rust"]),
@@ -131,11 +131,11 @@ class Runs(Scratch):
 
     def test_change_during_a_target_discards_its_result(self):
         run = self.start_and_hold("test-recipes")
-        self.write("docs/guides/ingress.md", "changed")
+        self.write("docs/guides/health-checks.md", "changed")
         self.commit()
         (self.root / "target/hold-test-recipes").unlink()
         self.assertEqual(run.wait(60), 1)
-        self.write("docs/guides/ingress.md")
+        self.write("docs/guides/health-checks.md")
         self.commit()
         self.ran()
         self.assertEqual((self.check()[0], self.ran()), (0, ["test-recipes"]))

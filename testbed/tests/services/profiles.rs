@@ -5,7 +5,7 @@
 use weft_testbed::{Block, Tutorial, eventually};
 
 use super::tutorial::{
-    TIMEOUT, TUTORIAL, check_deployment, deploy, is_working, merge, page, provision, run, save,
+    TIMEOUT, check_deployment, deploy, is_working, merge, provision, run, save, steps,
 };
 
 /// Enables ufw after the image's rules, so that its chains follow their final REJECT.
@@ -50,7 +50,7 @@ fn tutorial_works_on_rhel_like_hosts() -> anyhow::Result<()> {
 fn deploy_with_podman(site: &Tutorial) -> anyhow::Result<()> {
     site.sh(1, "weft/weft install")?;
     let (files, scripts): (Vec<_>, Vec<_>) =
-        page(TUTORIAL)?.into_iter().partition(|block| block.language == "yaml");
+        steps()?.into_iter().partition(|block| block.language == "yaml");
     for (index, command) in scripts.iter().flat_map(Block::commands) {
         let needs_project = [" compose ", " status "].iter().any(|it| command.contains(it));
         if command.contains("weft ") && !needs_project {

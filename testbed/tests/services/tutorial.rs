@@ -9,7 +9,7 @@ use weft_testbed::{Block, Link, Note, Oversize, Tutorial, eventually, pace};
 use super::prometheus::Prometheus;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
-pub(super) const TUTORIAL: &str = "getting-started.md";
+const TUTORIAL: &str = "getting-started.md";
 pub(super) const MONITORING: &str = "guides/monitoring.md";
 const CATEGORIES: &str = "-u admin:admin-secret https://news.example.com/v1/categories";
 /// The commands that a reader repeats while containers start.
@@ -110,7 +110,7 @@ pub(super) fn obstruct(site: &Tutorial) -> anyhow::Result<()> {
 pub(super) fn deploy(site: &Tutorial) -> anyhow::Result<()> {
     site.sh(1, "weft/weft install")?;
     let mut compose = String::new();
-    for block in page(TUTORIAL)? {
+    for block in steps()? {
         match block.language.as_str() {
             "yaml" => {
                 compose = merge(&compose, &block.text);
@@ -133,6 +133,24 @@ pub(super) fn deploy(site: &Tutorial) -> anyhow::Result<()> {
 
     follow(site, &block_with(MONITORING, "--place node-exporter")?)?;
     check_deployment(site)
+}
+
+/// Returns the tutorial's blocks, with those of the guide that its step for HTTPS links.
+pub(super) fn steps() -> anyhow::Result<Vec<Block>> {
+    let mut guide = page("guides/ingress.md")?;
+    let position = |text| {
+        let found = guide.iter().position(|block| block.text.contains(text));
+        found.with_context(|| format!("the HTTPS guide has no block with `{text}`"))
+    };
+    let section = position("network update newsnet")?..=position("weft service ls")?;
+
+    let mut steps = page(TUTORIAL)?;
+    let policies = steps.iter().position(|block| block.text.contains("weft policy"));
+    let remaining = steps.split_off(policies.context("the tutorial adds no policies")?);
+
+    steps.extend(guide.drain(section));
+    steps.extend(remaining);
+    Ok(steps)
 }
 
 /// Checks that the edited setting is in use on every host, or on all but one after the broken release.

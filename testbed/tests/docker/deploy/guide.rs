@@ -7,6 +7,25 @@ use weft_testbed::{Block, Engine as _, eventually, import_miniflux};
 
 use super::site::{COMMIT, IDLE, Site, TIMEOUT};
 
+/// The project that the guide describes.
+const PROJECT: &str = r#"services:
+  web:
+    image: miniflux/miniflux:2.3.4
+    restart: always
+    ports: ["8080:8080"]
+    environment:
+      DATABASE_URL: postgres://postgres:secret@db/postgres?sslmode=disable
+      RUN_MIGRATIONS: 1
+    depends_on: [db]
+  db:
+    image: postgres:15
+    restart: always
+    environment: {POSTGRES_PASSWORD: secret}
+    volumes: ["data:/var/lib/postgresql/data"]
+volumes:
+  data:
+"#;
+
 /// The services of each host after each block of commands.
 const RUNNING: [[&str; 3]; 7] = [
     ["db", "web", "web"],
@@ -26,9 +45,10 @@ fn guide_keeps_the_database() -> anyhow::Result<()> {
     let of = |language| blocks.iter().filter(move |block| block.language == language);
     ensure!(of("sh").count() == RUNNING.len(), "the guide has other blocks");
 
-    let site = Site::start(3, "news")?;
+    let site = Site::start(3, "shop")?;
     import_miniflux(&site.lab, &site.dockers)?;
-    site.write_project(&of("yaml").next().context("no project")?.text)?;
+    site.write_project(PROJECT)?;
+    let ignored = &of("gitignore").next().context("the guide ignores no files")?.text;
     site.sh(1, "docker compose up -d")?;
     let create = "docker compose run --rm -T -e CREATE_ADMIN=1 -e ADMIN_USERNAME=reader \
         -e ADMIN_PASSWORD=password web miniflux -run-cleanup-tasks";
@@ -36,7 +56,7 @@ fn guide_keeps_the_database() -> anyhow::Result<()> {
 
     for (block, running) in of("sh").zip(RUNNING) {
         if block.text.starts_with("ssh ") {
-            deploy_from_ci(&site, block)?;
+            deploy_from_ci(&site, block, ignored)?;
             remove_a_service(&site)?;
         } else {
             run(&site, block)?;
@@ -45,7 +65,7 @@ fn guide_keeps_the_database() -> anyhow::Result<()> {
             log_in(&site, running)
         })?;
     }
-    site.sh(2, "grep -q reader /run/news.sql")?;
+    site.sh(2, "grep -q reader /run/shop.sql")?;
     site.sh(1, "weft status --all --wait 90s")?;
     site.lab.finish();
     Ok(())
@@ -66,7 +86,7 @@ fn run(site: &Site, block: &Block) -> anyhow::Result<()> {
         let ran = site.try_sh(host.into(), &format!("export HOME=/run; {command}"))?;
         // An agent may remove the unused network first, as the guide explains.
         if !(command.starts_with("weft network rm")
-            && ran.stderr.contains("network news_default not found"))
+            && ran.stderr.contains("network shop_default not found"))
         {
             ran.ok()?;
         }
@@ -75,9 +95,10 @@ fn run(site: &Site, block: &Block) -> anyhow::Result<()> {
 }
 
 /// Commits an edit in another repository, and runs the CI job's command without a terminal.
-fn deploy_from_ci(site: &Site, block: &Block) -> anyhow::Result<()> {
+fn deploy_from_ci(site: &Site, block: &Block, ignored: &str) -> anyhow::Result<()> {
     let push = format!(
-        "git init -q -b main; echo 'compose.override*' >.gitignore; {COMMIT}
+        "git init -q -b main; echo '{ignored}' >.gitignore; {COMMIT}
+         [ -z \"$(git ls-files 'compose.override*')\" ]
          git clone -q . ../origin; git remote add origin ../origin
          git fetch -q; git branch -q -u origin/main
          cd ../origin; sed -i 's/RUN_MIGRATIONS: 1/&\\n      RELEASE: two/' compose.yaml; {COMMIT}"
@@ -89,7 +110,7 @@ fn deploy_from_ci(site: &Site, block: &Block) -> anyhow::Result<()> {
     site.sh(1, &format!("{ssh}; {}", block.text))?;
 
     for host in [2, 3] {
-        site.sh(host, "docker exec news-web-1 env | grep -x RELEASE=two")?;
+        site.sh(host, "docker exec shop-web-1 env | grep -x RELEASE=two")?;
     }
     Ok(())
 }

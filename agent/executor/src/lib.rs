@@ -8,6 +8,7 @@ mod session;
 mod operations;
 mod connection;
 pub mod protocol;
+pub mod compose_output;
 pub mod tree;
 pub mod paths;
 

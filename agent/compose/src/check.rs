@@ -15,7 +15,7 @@ use weft_terminal::{findings::Unhealthy, output::Output};
 
 use self::plan::Plan;
 use super::{
-    place::request::Request,
+    place::{drift, request::Request},
     read::{
         files::Files,
         host_state::HostState,
@@ -52,7 +52,9 @@ impl Check {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // If weft has generated files for this project, review only the user's original files.
         let mut program = Program::find(self.sources.clone())?;
-        let files = self.files(&program)?;
+        let found = self.files(&program)?;
+        let is_unplaced = found.as_ref().is_some_and(|files| files.earlier().is_empty());
+        let files = found.filter(|files| self.write.is_some() || files.is_placed());
         if let Some(files) = &files {
             program.sources.file.clone_from(&files.originals);
         }
@@ -67,6 +69,10 @@ impl Check {
         };
 
         review::add_advice(&mut outcome, &state);
+        if is_unplaced && self.write.is_none() {
+            // The other advice describes a project that is not spread, so this comes first.
+            outcome.advice.splice(0..0, drift::missing_override(&outcome.project, &state));
+        }
         report::print(&outcome, plan.as_ref(), out)?;
         match outcome.problem_count() {
             0 => Ok(()),
@@ -96,11 +102,11 @@ impl Check {
         Ok((outcome, Some(plan)))
     }
 
-    /// Returns the files that `--write` updates. Without `--write`, returns the files of the
-    /// existing placement, or `None` if the project has no placement.
+    /// Returns the files that `--write` updates. Without `--write`, returns the existing files,
+    /// or `None` if the project comes from standard input.
     fn files(&self, program: &Program) -> anyhow::Result<Option<Files>> {
         let Some(path) = &self.write else {
-            return Ok(Files::find(program)?.filter(Files::is_placed));
+            return Files::find(program);
         };
         Files::for_writing(program, path.clone()).map(Some)
     }

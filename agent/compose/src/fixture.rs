@@ -1,6 +1,6 @@
 //! A project and three hosts for tests.
 
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use weft_api::types::{ProjectContainer, ProjectOnHost};
 
 use super::read::{
@@ -13,7 +13,7 @@ pub(crate) fn project(mut services: Value) -> Project {
     for service in services.as_object_mut().unwrap().values_mut() {
         service["networks"] = json!({"default": null});
     }
-    from_value(json!({
+    Project::from_document(json!({
         "name": "p", "services": services,
         "networks": {"default": {"name": "p_default"}},
         "volumes": {

@@ -5,6 +5,7 @@ pub(super) mod own_file;
 pub(super) mod record;
 pub(super) mod yaml;
 pub(super) mod host_state;
+mod docker;
 pub(super) mod hosts;
 pub(super) mod mounts;
 pub(super) mod git;

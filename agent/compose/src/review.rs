@@ -7,6 +7,7 @@ mod networking;
 pub(super) mod drivers;
 pub(super) mod clear_text;
 pub(super) mod ports;
+pub(super) mod keys;
 pub(super) mod swarm;
 pub(super) mod traefik;
 pub(super) mod conversion;
@@ -50,6 +51,7 @@ pub(super) fn add_advice(outcome: &mut Outcome, state: &HostState) {
     advice.extend(networking::check(project, state));
     advice.extend(clear_text::check(project, state));
     advice.extend(swarm::check(project));
+    advice.extend(keys::check(project, state));
 
     advice.append(&mut outcome.advice);
     advice.sort_by_key(|advice| advice.severity);

@@ -36,7 +36,7 @@ pub(crate) async fn render<'a>(
     placement: &Placement<'a>,
 ) -> anyhow::Result<Rendered<'a>> {
     let record = &placement.record;
-    let detours = encryption::find_detours(agent, placement).await;
+    let detours = encryption::find_detours(agent, placement).await?;
     let encrypts_new = encryption::needs_option(placement.layout, &detours);
     let layout = Layout { encrypts_new, ..placement.layout.clone() };
     let broken_tunnels = encryption::check_tunnels(agent, &layout, placement).await?;
@@ -47,7 +47,7 @@ pub(crate) async fn render<'a>(
     outcome.advice.extend(encryption::unusable_detours(&layout, &detours));
     outcome.advice.extend(notes::all(placement, &files.directory()?));
     if placement.earlier.record.is_none() {
-        let recreated = notes::recreated(placement, &changed_services(program, &layout));
+        let recreated = notes::recreated(placement, &changed_services(program, &layout)?);
         outcome.advice.extend(recreated.map(|advice| advice.relevant(Relevance::Never)));
     }
 
@@ -123,16 +123,20 @@ fn is_applied(merged: &Project, layout: &Layout<'_>, record: &Record) -> bool {
 }
 
 /// Returns the services whose containers Compose may recreate for the override's settings.
-fn changed_services<'a>(program: &Program, layout: &Layout<'a>) -> Vec<&'a str> {
-    let before = configuration_hashes(program, layout.earlier);
-    let after = configuration_hashes(program, &settings::text(layout));
+fn changed_services<'a>(program: &Program, layout: &Layout<'a>) -> anyhow::Result<Vec<&'a str>> {
+    let before = configuration_hashes(program, layout.earlier)?;
+    let after = configuration_hashes(program, &settings::text(layout))?;
 
-    let same_lines = before.lines().filter(|line| after.contains(line));
+    let same_lines = before.lines().filter(|line| after.lines().any(|other| other == *line));
     let unchanged: Vec<_> = same_lines.filter_map(|line| line.split(' ').next()).collect();
-    layout.project.services_where(|name, _| !unchanged.contains(&name))
+    Ok(layout.project.services_where(|name, _| !unchanged.contains(&name)))
 }
 
-/// Returns a line `SERVICE HASH` for each service, or none if Compose fails.
-fn configuration_hashes(program: &Program, settings: &str) -> String {
-    program.merging(settings).run(&["--profile", "*", "config", "--hash", "*"]).unwrap_or_default()
+/// Returns a line `SERVICE HASH` for each service. If the profiles do not load together, only the
+/// enabled services have one.
+fn configuration_hashes(program: &Program, settings: &str) -> anyhow::Result<String> {
+    let program = program.merging(settings);
+    program
+        .run(&["--profile", "*", "config", "--hash", "*"])
+        .or_else(|_| program.run(&["config", "--hash", "*"]))
 }

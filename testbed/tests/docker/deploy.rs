@@ -7,6 +7,7 @@ mod guide;
 mod hazards;
 mod images;
 mod interruptions;
+mod keys;
 mod lifecycle;
 mod operations;
 mod outage;

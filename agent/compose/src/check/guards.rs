@@ -33,7 +33,8 @@ fn check_stopped(
     // Find the services that leave the host and may have data there. An image can declare volumes,
     // which are unknown if that host's Docker does not respond and this host lacks the image.
     let leaving = layout.project.services_where(|name, service| {
-        let may_have_unseen_volumes = !host.part.docker && !service.has_image;
+        let may_have_unseen_volumes =
+            !host.part.docker && !service.has_image && !placement.is_dormant(name);
         placement.leaves(name, host) && (volumes::has_data(layout, name) || may_have_unseen_volumes)
     });
     ensure!(

@@ -303,6 +303,79 @@ fn duplicate_of_an_unnamed_service_is_reported() {
     assert!(!text.contains("did not name"), "{text}");
 }
 
+#[test]
+fn dormant_service_causes_no_refusal() {
+    let tool = disabled(binding("/p", "/app"));
+    let services = json!({"css": tool, "js": tool, "web": binding("/p/public", "/public")});
+    let mut site = Site::new(services, ["bridge web", "", ""]);
+    site.state.directories = ["/p".into(), "/p/public".into()].into();
+    site.state.stored.insert("/p".into());
+    site.state.disabled = ["css".into(), "js".into()].into();
+
+    let text = site.expect("web=h1,h2", &["css=h1,h2 js=h1,h2 web=h1,h2;"]);
+
+    assert!(!text.contains("did not name"), "{text}");
+}
+
+#[test]
+fn dormant_service_follows_its_data_and_ties_nothing() {
+    let mut backup = disabled(store());
+    backup["volumes"].as_array_mut().unwrap().push(binding("/p/up", "/up")["volumes"][0].take());
+    let services = json!({"backup": backup, "db": store(), "web": binding("/p/up", "/up")});
+    let mut site = Site::new(services, ["weft -db -web", "", ""]);
+    site.state.disabled.insert("backup".into());
+
+    site.expect("web=h2", &["backup=h1 db=h1 web=h2;", "backup has other hosts than web"]);
+    site.expect("db=h3", &["backup=h3 db=h3 web=h2;"]);
+    // The note's remedy names the service, which restores its ties.
+    site.expect("backup=h2", &["backup=h2 db=h2 web=h2;"]);
+}
+
+#[test]
+fn dormant_service_stays_with_its_own_data() {
+    let services = json!({"archive": disabled(store()), "web": {}});
+    let mut site = Site::new(services, ["weft web", "weft db", ""]);
+    site.state.hosts[1].part.containers.clear();
+    site.expect("", &["cannot find its container"]);
+
+    site.state.disabled.insert("archive".into());
+    site.expect("web=h3", &["archive=h2 web=h3;"]);
+}
+
+#[test]
+fn disabled_service_keeps_its_ties_while_it_has_a_container_or_a_dependent() {
+    let job = json!({"profiles": ["tools"], "depends_on": {"backup": {}}});
+    let services = json!({"backup": disabled(store()), "db": store(), "job": job});
+
+    for (containers, members) in [("weft", 1), ("weft -backup", 2), ("weft -job", 2)] {
+        let mut state = cluster(["", containers, ""]);
+        state.disabled = ["backup".into(), "job".into()].into();
+        let project = project(services.clone());
+
+        assert_eq!(Layout::new(&project, &state, "").groups()[0].len(), members, "{containers}");
+    }
+}
+
+#[test]
+fn fixed_mac_address_allows_one_host() {
+    let mut site = Site::new(json!({"web": {"mac_address": "02:00:00:00:00:07"}}), [""; 3]);
+    site.expect("web=h1,h2", &["fixed address 02:00:00:00:00:07, so it can run on only one host"]);
+    site.expect("web=h2", &["web=h2;"]);
+}
+
+#[test]
+fn weft_network_without_an_override_shows_that_it_is_missing() {
+    let project = project(json!({"web": {}}));
+
+    assert!(drift::missing_override(&project, &cluster(["bridge web", "", ""])).is_none());
+    assert!(drift::missing_override(&project, &cluster(["weft web", "", ""])).is_some());
+}
+
+fn disabled(mut service: Value) -> Value {
+    service["profiles"] = json!(["tools"]);
+    service
+}
+
 fn binding(source: &str, target: &str) -> Value {
     json!({"volumes": [{"type": "bind", "source": source, "target": target}]})
 }

@@ -2,12 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use weft_model::CollectTree as _;
 use weft_shell::{ShellCommand, command};
 use weft_terminal::output::join_with_and;
 
 use super::{installation, layout::Layout, volumes};
 use crate::{
-    read::{files::Files, hosts::Host, program::Program, record::Record},
+    read::{
+        files::Files,
+        host_state::HostState,
+        hosts::{Host, service_of},
+        program::Program,
+        project::Project,
+        record::Record,
+    },
     review::advice::Advice,
 };
 
@@ -86,6 +94,31 @@ pub(crate) fn of_containers(
         }
     }
     advice
+}
+
+/// Reports a project without an override whose bridges are weft networks on this host. Only an
+/// override makes them so, and `git stash -u` or `git clean` removes it.
+pub(crate) fn missing_override(project: &Project, state: &HostState) -> Option<Advice> {
+    let is_converted = project.networks.values().any(|network| {
+        let reported = state.hosts.first().and_then(|here| here.driver_of(&network.name));
+        !network.external
+            && !state.is_weft(network)
+            && state.existing_driver(network).or(reported) == Some("weft")
+    });
+    if !is_converted {
+        return None;
+    }
+
+    let own =
+        state.endpoints.iter().filter(|endpoint| service_of(endpoint, &project.name).is_some());
+    let hosts: BTreeSet<_> = own.map(|endpoint| endpoint.node.to_string()).collect_tree();
+    let mut problem = String::from("weft's override is missing from this directory");
+    if !hosts.is_empty() {
+        problem += &format!(", although the project runs with it on {}", join_with_and(hosts));
+    }
+    let remedy = "restore its two files, for example with `git stash pop`, or copy them from \
+                  another of the project's hosts";
+    Some(Advice::problem("network-not-weft", &[], problem, remedy))
 }
 
 /// Returns the problem of an override that Compose does not load.

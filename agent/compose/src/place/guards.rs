@@ -18,13 +18,28 @@ pub(crate) fn check_hosts(placement: &Placement<'_>) -> anyhow::Result<()> {
     let project = placement.layout.project;
     for key in project.networks.keys().filter(|key| placement.layout.spans_hosts(key)) {
         for FixedAddress { service, ip } in project.fixed_addresses(key) {
-            ensure!(
-                placement.record.services[service].len() == 1 || !placement.is_named(service),
-                "{service} has the fixed address {ip}, so it can run on only one host; name one, \
-                 or remove the address"
-            );
+            check_single_host(placement, service, &ip.to_string())?;
+        }
+        for (name, service) in project.services() {
+            if let Some(mac) = service.mac_address_on(key) {
+                check_single_host(placement, name, mac)?;
+            }
         }
     }
+    Ok(())
+}
+
+fn check_single_host(
+    placement: &Placement<'_>,
+    service: &str,
+    address: &str,
+) -> anyhow::Result<()> {
+    let is_spread_now = placement.record.services[service].len() > 1 && placement.is_named(service);
+    ensure!(
+        !is_spread_now || placement.is_dormant(service),
+        "{service} has the fixed address {address}, so it can run on only one host; name one, or \
+         remove the address"
+    );
     Ok(())
 }
 

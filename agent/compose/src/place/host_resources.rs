@@ -26,6 +26,12 @@ pub(super) fn describe(layout: &Layout<'_>, name: &str, directory: &Path) -> Vec
     if !service.gpus.is_null() || reserved_devices.is_array() {
         resources.push("a GPU".into());
     }
+    if let Some(runtime) = service.runtime.as_ref().filter(|runtime| *runtime != "runc") {
+        resources.push(format!("the runtime {runtime}"));
+    }
+    if service.use_api_socket {
+        resources.push("Docker's registry logins".into());
+    }
     resources.extend(log_destination(service));
 
     for key in service.networks.keys().filter(|key| !layout.spans_hosts(key)) {
@@ -42,6 +48,10 @@ pub(super) fn describe(layout: &Layout<'_>, name: &str, directory: &Path) -> Vec
         if let Some(container) = reference.strip_prefix("container:") {
             resources.push(format!("the container {container}"));
         }
+    }
+    for link in &service.external_links {
+        let container = link.split_once(':').map_or(link.as_str(), |(container, _)| container);
+        resources.push(format!("the container {container}"));
     }
     resources
 }

@@ -23,13 +23,16 @@ pub(crate) fn all(placement: &Placement<'_>, directory: &Path) -> Vec<Advice> {
     for group in &placement.groups {
         advice.extend(followers(placement, group));
     }
-    for name in project.service_names().filter(|name| placement.is_moved(name)) {
+    for name in
+        project.services_where(|name, _| placement.is_moved(name) && !placement.is_dormant(name))
+    {
         advice.extend(duplicate(placement, name));
         advice.extend(resources(placement, name, directory));
         advice.extend(ports(placement, name));
         advice.extend(own_profile(placement, name));
     }
     for name in project.service_names() {
+        advice.extend(separated_dormant(placement, name));
         advice.extend(lost_sight(placement, name));
         advice.extend(taken_ports(placement, name));
     }
@@ -114,6 +117,30 @@ fn is_unnamed_duplicate(placement: &Placement<'_>, name: &str) -> bool {
     placement.record.services[name].len() > copies_before
         && splits_data(placement, name)
         && !placement.requests.contains_key(name)
+        && !placement.is_dormant(name)
+}
+
+/// Reports a dormant service that cannot follow all of the services which it is tied to.
+fn separated_dormant(placement: &Placement<'_>, name: &str) -> Option<Advice> {
+    if !placement.is_dormant(name) {
+        return None;
+    }
+    let hosts = &placement.record.services;
+    let leader =
+        placement.leaders(name).into_iter().find(|leader| hosts[*leader] != hosts[name])?;
+
+    let pair = BTreeSet::from([name, leader]);
+    let problem = format!(
+        "{name} has other hosts than {leader}, so it will not work once you enable its profile, \
+         because {}",
+        placement.layout.reasons(&pair)
+    );
+    let remedy = format!(
+        "before you start it, move them together with --place {name}={}, or {}",
+        placement.record.hosts_of(leader).join(","),
+        placement.layout.separation(&pair)
+    );
+    Some(Advice::note("shared-volume", &[name, leader], problem, remedy))
 }
 
 /// Reports a group in which a service moves although the operator did not name it.

@@ -6,6 +6,8 @@
 //! stays where the override, its containers or its data show it to be. If the members are on
 //! different hosts, or their data could be anywhere, the operator has to name a host.
 
+mod dormant;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
@@ -65,7 +67,10 @@ pub(crate) struct Placement<'a> {
     /// Whether the command has `--place`.
     pub(crate) is_requested: bool,
     pub(crate) requests: BTreeMap<String, Nodes>,
+    /// The services that have the same hosts because they are tied. Every service is in one group.
     pub(crate) groups: Vec<BTreeSet<&'a str>>,
+    /// The dormant services that no request names.
+    dormant: BTreeSet<&'a str>,
     /// The hosts that run a separate installation of a project with the same name.
     pub(crate) foreign: Vec<&'a Host>,
     /// All hosts that are not `foreign`, starting with this one.
@@ -117,12 +122,17 @@ impl<'a> Placement<'a> {
         let foreign = earlier.foreign(layout);
         let record = empty_record(layout, earlier, &foreign)?;
         let hosts = layout.state.hosts.iter().filter(|host| !record.foreign.contains(&host.id));
+        let resolved = request::resolve(layout, requests.unwrap_or_default())?;
+        let mut dormant = layout.state.dormant(layout.project);
+        dormant.retain(|name| !resolved.contains_key(*name));
+
         let mut placement = Self {
             layout,
             earlier,
             is_requested: requests.is_some(),
-            requests: request::resolve(layout, requests.unwrap_or_default())?,
-            groups: layout.groups(),
+            requests: resolved,
+            groups: layout.groups_without(&dormant),
+            dormant,
             foreign,
             hosts: hosts.collect(),
             before: BTreeMap::new(),
@@ -133,6 +143,7 @@ impl<'a> Placement<'a> {
         for group in placement.groups.clone() {
             placement.place(&group)?;
         }
+        placement.place_dormant();
         placement.list_hosts();
         placement.list_shared_files();
         Ok(placement)
@@ -146,6 +157,11 @@ impl<'a> Placement<'a> {
     pub(crate) fn is_named(&self, service: &str) -> bool {
         let mut members = self.groups.iter().filter(|group| group.contains(service)).flatten();
         members.any(|member| self.requests.contains_key(*member))
+    }
+
+    /// Returns whether the service's profile is off, it has no container, and no request names it.
+    pub(crate) fn is_dormant(&self, service: &str) -> bool {
+        self.dormant.contains(service)
     }
 
     /// Returns whether the override already has this placement.
@@ -200,9 +216,11 @@ impl<'a> Placement<'a> {
         let mut affected = self.foreign.clone();
         affected.retain(|host| host.is_on_weft() || requested.contains(&host.id));
 
+        let lack =
+            if self.earlier.record.is_none() { "this directory has no override, and " } else { "" };
         ensure!(
             affected.is_empty(),
-            "{}; {}",
+            "{lack}{}; {}",
             installation::problem(self.layout, &affected),
             installation::REMEDY
         );
@@ -379,7 +397,6 @@ impl<'a> Placement<'a> {
 
     /// Locates a service that has no container.
     fn locate_by_data(&self, name: &str) -> Location {
-        let here = Nodes::from([self.here().id]);
         if volumes::has_data(self.layout, name) {
             let is_elsewhere =
                 self.hosts[1..].iter().any(|host| volumes::is_filled(self.layout, name, host));
@@ -387,13 +404,17 @@ impl<'a> Placement<'a> {
                 return Location::Unknown("weft cannot find its container".into());
             }
             if self.layout.has_data_here(name) {
-                return Location::At(here);
+                return Location::At([self.here().id].into());
             }
         }
+        Location::Default(self.default_hosts(name))
+    }
 
+    /// Returns the hosts in the file with profiles, or else this host.
+    fn default_hosts(&self, name: &str) -> Nodes {
         let names = self.earlier.proposed.get(name).cloned().unwrap_or_default();
         let proposed = ids(self.hosts_where(|host| names.contains(&host.name)));
-        Location::Default(if proposed.is_empty() { here } else { proposed })
+        if proposed.is_empty() { [self.here().id].into() } else { proposed }
     }
 
     /// Returns whether the project may have run on other hosts although it has no override.

@@ -12,10 +12,15 @@ use super::layout::Layout;
 use crate::read::{mounts::is_of_host, project::Mount};
 
 impl<'a> Layout<'a> {
-    /// Returns the groups of services that must share a host. Every service is in one group.
+    /// Returns the groups of services that must share a host. A dormant service is in no group, and
+    /// every other is in one.
     pub(crate) fn groups(&self) -> Vec<BTreeSet<&'a str>> {
+        self.groups_without(&self.state.dormant(self.project))
+    }
+
+    pub(super) fn groups_without(&self, dormant: &BTreeSet<&str>) -> Vec<BTreeSet<&'a str>> {
         let mut groups: Vec<BTreeSet<&str>> = Vec::new();
-        for name in self.project.service_names() {
+        for name in self.project.service_names().filter(|name| !dormant.contains(name)) {
             let is_tied = |other: &&str| self.tie(name, other).is_some();
 
             let mut merged = BTreeSet::from([name]);
@@ -75,7 +80,7 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns the reason why two services must share a host, or `None` if they need not.
-    fn tie(&self, name: &str, other: &str) -> Option<String> {
+    pub(super) fn tie(&self, name: &str, other: &str) -> Option<String> {
         self.need(name, other).or_else(|| self.need(other, name))
     }
 
@@ -152,6 +157,13 @@ impl<'a> Layout<'a> {
         let mut mounts: Vec<_> = self.project.services[name].volumes.iter().collect();
         mounts.retain(|inner| their_mounts.iter().any(|outer| self.exchanges(inner, outer)));
         mounts
+    }
+
+    /// Returns whether two services are tied by a volume, a path or a socket.
+    pub(super) fn shares_mount(&self, name: &str, other: &str) -> bool {
+        self.local_shared_mount(name, other)
+            .or_else(|| self.local_shared_mount(other, name))
+            .is_some()
     }
 
     /// Returns a shared mount that works only within one host: one on local storage, or a socket on

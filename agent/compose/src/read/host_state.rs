@@ -2,11 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    fs, io,
     path::{Path, PathBuf},
-    process::Command,
 };
 
+use anyhow::{Context as _, anyhow, ensure};
 use serde_json::Value;
 use weft_api::{
     client::Client,
@@ -23,9 +23,10 @@ use weft_model::{ClusterId, CollectTree as _};
 use weft_terminal::{output, underlay::default_encryption};
 
 use super::{
+    docker::Docker,
     git,
     hosts::{self, Host},
-    program::{Program, stdout},
+    program::Program,
     project::{Mount, Network, Project, Service, Volume},
 };
 
@@ -49,6 +50,8 @@ pub(crate) struct HostState {
     /// content.
     pub(crate) stored: BTreeSet<String>,
     pub(crate) has_public_ipv6: bool,
+    /// The services whose profiles are off on this host.
+    pub(crate) disabled: BTreeSet<String>,
     /// The mounted paths that are directories on this host's own storage, or missing.
     pub(crate) directories: BTreeSet<String>,
     /// The mounted paths that are regular files.
@@ -68,20 +71,62 @@ pub(crate) struct HostState {
 }
 
 impl HostState {
-    /// Reads as much as possible, and prints a warning if the agent or Docker does not respond.
+    /// Reads as much as possible, and prints a warning for each part that is missing.
     pub(crate) async fn read(agent: &Client, program: &Program, project: &Project) -> Self {
-        let mut state = Self { has_public_ipv6: has_public_ipv6(), ..Self::default() };
+        let mut state = Self::default();
         if let Err(error) = state.read_cluster(agent).await {
             output::warn(format_args!("the other hosts and projects are not checked: {error}"));
         }
-        if program.is_docker_stopped || state.read_docker(project).is_none() {
+
+        if program.is_docker_stopped || state.read_docker(Docker::PLAIN, project).is_err() {
             output::warn(
                 "images, volumes and external networks are not checked, because Docker is not \
                  reachable",
             );
+        } else if let Err(error) = state.read_binding() {
+            output::warn(format_args!(
+                "Docker's default address for ports is not checked: {error}"
+            ));
         }
-        state.read_paths(project);
+
+        if let Err(error) = state.read_files(program, project) {
+            output::warn(format_args!("the checks are incomplete: {error:#}"));
+        }
         state
+    }
+
+    /// Reads everything, or fails. A deployment must not mistake a failed reading for a missing
+    /// volume or network.
+    pub(crate) async fn read_all(
+        agent: &Client,
+        program: &Program,
+        project: &Project,
+    ) -> anyhow::Result<Self> {
+        let mut state = Self::default();
+        state.read_cluster(agent).await?;
+
+        ensure!(!program.is_docker_stopped, "Docker is not running on this host; start it");
+        Docker::for_deployment().and_then(|docker| state.read_docker(docker, project)).map_err(
+            |error| {
+                anyhow!(
+                    "cannot inspect this host's Docker: {error:#}; start it, and run this command \
+                     as a user who can reach it"
+                )
+            },
+        )?;
+
+        // Only a network that is new on weft takes the daemon's default address for ports.
+        if let Err(error) = state.read_binding() {
+            let mut own = project.networks.values().filter(|network| !network.external);
+            ensure!(
+                own.all(|network| state.existing_driver(network) == Some("weft")),
+                "cannot read Docker's default address for ports: {error}; correct Docker's \
+                 configuration, or run this command as root"
+            );
+        }
+
+        state.read_files(program, project)?;
+        Ok(state)
     }
 
     /// Reads the project's containers, volumes and networks on each member of the cluster.
@@ -105,6 +150,24 @@ impl HostState {
     /// Returns the name of this host.
     pub(crate) fn here(&self) -> &str {
         self.hosts.first().map_or(THIS_HOST, |host| &host.name)
+    }
+
+    /// Returns the dormant services: those whose profiles are off, which have no container, and
+    /// which no other service starts as its dependency.
+    pub(crate) fn dormant<'a>(&self, project: &'a Project) -> BTreeSet<&'a str> {
+        let may_start = |name: &str| {
+            !self.disabled.contains(name)
+                || self.hosts.iter().any(|host| host.containers_of(name).next().is_some())
+        };
+
+        let mut dormant: BTreeSet<_> = project.service_names().collect_tree();
+        let mut active = project.services_where(|name, _| may_start(name));
+        while let Some(name) = active.pop() {
+            if dormant.remove(name) {
+                active.extend(project.services[name].required_dependencies());
+            }
+        }
+        dormant
     }
 
     /// Returns whether a mounted path is a directory on this host's own storage.
@@ -190,33 +253,29 @@ impl HostState {
         Ok(())
     }
 
-    /// Reads the networks, volumes, containers and images from Docker. Returns `None` if Docker
-    /// does not respond.
-    fn read_docker(&mut self, project: &Project) -> Option<()> {
-        let networks = docker(&["network", "ls", "--format", "{{.Name}} {{.Driver}}"])?;
-        self.docker_version =
-            docker(&["version", "--format", "{{.Server.Version}}"])?.trim().into();
-        self.stored.extend(docker(&["volume", "ls", "-q"])?.lines().map(Into::into));
+    /// Reads the networks, volumes, containers and images from Docker.
+    fn read_docker(&mut self, docker: Docker, project: &Project) -> anyhow::Result<()> {
+        let networks = docker.run(&["network", "ls", "--format", "{{.Name}} {{.Driver}}"])?;
+        self.docker_version = docker.version()?;
+        self.stored.extend(docker.run(&["volume", "ls", "-q"])?.lines().map(Into::into));
 
-        let ids = docker(&["ps", "-aq", "--filter", &format!("label={PROJECT}={}", project.name)])?;
-        self.containers = ids.lines().map(inspect_container).collect::<Option<_>>()?;
+        let filter = format!("label={PROJECT}={}", project.name);
+        for id in docker.run(&["ps", "-aq", "--filter", &filter])?.lines() {
+            // Skip a container that has been removed since the listing.
+            let Some(inspection) = docker.inspect("container", id)? else { continue };
+            let needs = Needs::valid(&["Id", "Config.Labels", "Mounts"]);
+            self.containers.push(ContainerInspect::decode(inspection, needs)?);
+        }
 
         for name in project.service_names() {
-            if let Some(mut image) = inspect("image", &project.image_of(name)) {
+            if let Some(mut image) = docker.inspect("image", &project.image_of(name))? {
                 self.images.insert(name.to_owned(), image["Config"].take());
             }
         }
         for Network { name, .. } in project.networks.values() {
-            if let Some(inspection) = inspect("network", name) {
+            if let Some(inspection) = docker.inspect("network", name)? {
                 self.docker_networks.insert(name.clone(), inspection);
             }
-        }
-
-        match DockerConfig::read().and_then(|config| config.default_binding()) {
-            Ok(address) => self.binding = address.map(|address| address.to_string()),
-            Err(why) => output::warn(format_args!(
-                "Docker's default address for ports is not checked: {why}"
-            )),
         }
 
         // Set `drivers` last, because other code takes `Some` to mean that Docker has responded to
@@ -224,7 +283,21 @@ impl HostState {
         let networks = networks.lines().filter_map(|line| line.rsplit_once(' '));
         self.drivers =
             Some(networks.map(|(name, driver)| (name.into(), driver.into())).collect_tree());
-        Some(())
+        Ok(())
+    }
+
+    fn read_binding(&mut self) -> Result<(), String> {
+        let address = DockerConfig::read()?.default_binding()?;
+        self.binding = address.map(|address| address.to_string());
+        Ok(())
+    }
+
+    /// Reads the parts that need neither the agent nor Docker.
+    fn read_files(&mut self, program: &Program, project: &Project) -> anyhow::Result<()> {
+        self.read_paths(project);
+        self.has_public_ipv6 = has_public_ipv6().context("cannot list this host's addresses")?;
+        self.disabled = program.disabled_services(project)?;
+        Ok(())
     }
 
     /// Classifies the mounted host paths by their storage and their content.
@@ -270,10 +343,14 @@ fn has_mount_at(service: &Service, target: &Path) -> bool {
     volumes.chain(temporary).any(|mounted| Path::new(mounted) == target)
 }
 
-fn has_public_ipv6() -> bool {
-    // Each line starts with an address in hexadecimal, and public ones are in 2000::/3.
-    let addresses = fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    addresses.lines().any(|line| line.starts_with(['2', '3']))
+fn has_public_ipv6() -> io::Result<bool> {
+    match fs::read_to_string("/proc/net/if_inet6") {
+        // Each line starts with an address in hexadecimal, and public ones are in 2000::/3.
+        Ok(addresses) => Ok(addresses.lines().any(|line| line.starts_with(['2', '3']))),
+        // A kernel without IPv6 lacks the file.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns the other names of `path`. Each results from resolving the symbolic links in one of its
@@ -287,18 +364,4 @@ fn resolutions(path: &Path) -> BTreeSet<PathBuf> {
         }
     }
     names
-}
-
-fn inspect_container(id: &str) -> Option<ContainerInspect> {
-    let needs = Needs::valid(&["Id", "Config.Labels", "Mounts"]);
-    ContainerInspect::decode(inspect("container", id)?, needs).ok()
-}
-
-/// Returns the output of `docker KIND inspect`, or `None` if the command fails.
-fn inspect(kind: &str, name: &str) -> Option<Value> {
-    serde_json::from_str::<Vec<Value>>(&docker(&[kind, "inspect", "--", name])?).ok()?.pop()
-}
-
-fn docker(arguments: &[&str]) -> Option<String> {
-    stdout(Command::new("docker").args(arguments))
 }

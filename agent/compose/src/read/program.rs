@@ -1,17 +1,18 @@
 //! Runs Compose, which resolves a project's files, variables and defaults.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env,
     io::{self, Write as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::OnceLock,
 };
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde_json::{Map, Value, json};
+use weft_executor::compose_output::{is_json_failure, print_new_warnings};
 use weft_model::CollectTree as _;
 use weft_shell::{ShellCommand, command};
 use weft_terminal::output;
@@ -35,6 +36,8 @@ const OVERRIDES: [&str; 4] = [
 /// their values into its labels.
 const VARIABLES_PROBE: &str = r#"{name: probe, services: {probe: {image: probe, labels: {
     list: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}"}}}}"#;
+/// A dummy project for reading the separator. Compose names its image `probe-probe` or `probe_probe`.
+const SEPARATOR_PROBE: &str = "{services: {probe: {build: .}}}";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Sources {
@@ -106,9 +109,11 @@ pub(crate) struct Program {
     pub(crate) sources: Sources,
     /// The text to send to Compose's standard input, which it reads as the file `-`.
     input: String,
-    /// Whether Compose's warnings, for example about unset variables, have been printed. Compose
-    /// runs several times, and they should appear only once.
-    has_warned: AtomicBool,
+    /// Whether Compose's warnings are printed, for example about unset variables. Those about a
+    /// probe or a mirror would name files that the user does not have.
+    prints_warnings: bool,
+    /// The result of [`Self::separator`].
+    separator: OnceLock<String>,
     pub(crate) is_docker_stopped: bool,
 }
 
@@ -122,8 +127,15 @@ impl Program {
                 if sources.is_piped() { io::read_to_string(io::stdin())? } else { String::new() };
             let is_docker_stopped =
                 env::var_os("DOCKER_HOST").is_none() && docker_awaits_activation();
-            let has_warned = AtomicBool::new(false);
-            return Ok(Self { words, version, sources, input, has_warned, is_docker_stopped });
+            return Ok(Self {
+                words,
+                version,
+                sources,
+                input,
+                prints_warnings: true,
+                separator: OnceLock::new(),
+                is_docker_stopped,
+            });
         }
 
         if has_only_podman() {
@@ -137,6 +149,24 @@ impl Program {
 
     /// Returns the project with the services of all profiles.
     pub(crate) fn project(&self) -> anyhow::Result<Project> {
+        let mut project = self.load_all_profiles()?;
+        if project.needs_separator() {
+            project.set_separator(self.separator()?);
+        }
+        Ok(project)
+    }
+
+    /// Returns the services of `project` that start only with `--profile`, or if they are named.
+    pub(crate) fn disabled_services(&self, project: &Project) -> anyhow::Result<BTreeSet<String>> {
+        let mut disabled = project.services_where(|_, service| !service.profiles.is_empty());
+        if !disabled.is_empty() {
+            let enabled = self.run(&["config", "--services"])?;
+            disabled.retain(|name| enabled.lines().all(|line| line != *name));
+        }
+        Ok(disabled.into_iter().map(String::from).collect_tree())
+    }
+
+    fn load_all_profiles(&self) -> anyhow::Result<Project> {
         if let Ok(project) = self.parse(&["--profile", "*", "config"]) {
             return Ok(project);
         }
@@ -148,16 +178,36 @@ impl Program {
             .or_else(|_| self.add_each_profile(enabled))
     }
 
+    /// Asks Compose for the separator in its names, with the variables of the project's directory.
+    fn separator(&self) -> anyhow::Result<&str> {
+        if let Some(separator) = self.separator.get() {
+            return Ok(separator);
+        }
+
+        let mut files = self.sources.file.clone();
+        if files.is_empty() {
+            files = self.defaults()?.files;
+        }
+        let first = files.iter().find(|file| *file != Path::new("-"));
+        let directory = first.map_or_else(|| ".".into(), |file| file.with_file_name("."));
+
+        let mut probe = self.merging(SEPARATOR_PROBE);
+        probe.sources.file = vec!["-".into()];
+        probe.sources.project_name = Some("probe".into());
+        let mut command = probe.command();
+        command.arg("--project-directory").arg(directory);
+        let image = probe.output(command, &["config", "--images"])?;
+
+        let separator =
+            image.trim().strip_prefix("probe").and_then(|end| end.strip_suffix("probe"));
+        let separator = separator.context("cannot read how Compose names the project's images")?;
+        Ok(self.separator.get_or_init(|| separator.into()))
+    }
+
     /// Returns the project as Compose reads it with other values of some environment `variables`.
     pub(crate) fn project_with(&self, variables: &[(&str, &str)]) -> anyhow::Result<Project> {
-        let load = |profiles: &[&str]| {
-            let mut command = self.command();
-            command.envs(variables.iter().copied());
-            Project::parse(
-                &self.output(command, &[profiles, &["config", "--format", "json"]].concat())?,
-            )
-        };
-        load(&["--profile", "*"]).or_else(|_| load(&[]))
+        self.parse_with(variables, &["--profile", "*", "config"])
+            .or_else(|_| self.parse_with(variables, &["config"]))
     }
 
     pub(crate) fn is_piped(&self) -> bool {
@@ -171,7 +221,8 @@ impl Program {
             sources.file.push("-".into());
         }
         let version = self.version.clone();
-        Self { version, sources, input: text.into(), has_warned: true.into(), ..*self }
+        let separator = self.separator.clone();
+        Self { version, sources, input: text.into(), prints_warnings: false, separator, ..*self }
     }
 
     /// Returns a program that reads the project `name` from a mirror of the file system, whose root
@@ -190,8 +241,12 @@ impl Program {
             *file = root.join(absolute.strip_prefix("/").unwrap_or(&absolute));
         }
 
+        // The mirror can have another `.env`, and therefore another separator.
+        let separator =
+            if root == Path::new("/") { self.separator.clone() } else { OnceLock::new() };
         let version = self.version.clone();
-        Ok(Self { version, sources, input: self.input.clone(), has_warned: true.into(), ..*self })
+        let input = self.input.clone();
+        Ok(Self { version, sources, input, prints_warnings: false, separator, ..*self })
     }
 
     /// Returns the values that the variables in `names` have for the project.
@@ -278,8 +333,8 @@ impl Program {
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "cannot read the project: {}", errors.trim());
 
-        if arguments.contains(&"json") && !self.has_warned.swap(true, Ordering::Relaxed) {
-            io::stderr().write_all(&output.stderr)?;
+        if self.prints_warnings {
+            print_new_warnings(&errors);
         }
         Ok(String::from_utf8(output.stdout)?)
     }
@@ -302,7 +357,24 @@ impl Program {
 
     /// Runs a `config` command, and parses its output.
     pub(crate) fn parse(&self, arguments: &[&str]) -> anyhow::Result<Project> {
-        Project::parse(&self.run(&[arguments, &["--format", "json"]].concat())?)
+        self.parse_with(&[], arguments)
+    }
+
+    fn parse_with(
+        &self,
+        variables: &[(&str, &str)],
+        arguments: &[&str],
+    ) -> anyhow::Result<Project> {
+        let print = |format: &str| {
+            let mut command = self.command();
+            command.envs(variables.iter().copied());
+            self.output(command, &[arguments, &["--format", format]].concat())
+        };
+
+        match print("json") {
+            Err(error) if is_json_failure(&error.to_string()) => Project::parse(&print("yaml")?),
+            printed => Project::parse(&printed?),
+        }
     }
 
     /// Adds the services of each profile to `project`. Skips a profile that does not load, with a

@@ -17,6 +17,8 @@ const PROFILE_PREFIX: &str = "weft-";
 /// The conditions in `depends_on` for which Compose waits.
 pub(crate) const HEALTHY: &str = "service_healthy";
 pub(crate) const COMPLETED: &str = "service_completed_successfully";
+/// The key under which the document keeps [`Project::separator`]. Compose ignores an extension.
+const SEPARATOR_KEY: &str = "x-weft-separator";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -44,6 +46,7 @@ pub(crate) struct Service {
     pub(crate) links: Vec<String>,
     pub(crate) network_mode: Option<String>,
     pub(crate) networks: BTreeMap<String, Option<Attachment>>,
+    pub(crate) mac_address: Option<String>,
     pub(crate) ports: Vec<Port>,
     pub(crate) volumes: Vec<Mount>,
     pub(crate) volumes_from: Vec<String>,
@@ -60,6 +63,8 @@ pub(crate) struct Service {
     pub(crate) devices: Vec<Value>,
     pub(crate) deploy: Value,
     pub(crate) gpus: Value,
+    pub(crate) runtime: Option<String>,
+    pub(crate) use_api_socket: bool,
     pub(crate) extra_hosts: Value,
     pub(crate) logging: Value,
     pub(crate) scale: Option<u32>,
@@ -88,6 +93,7 @@ pub(crate) struct Attachment {
     pub(crate) aliases: Vec<String>,
     pub(crate) ipv4_address: Option<String>,
     pub(crate) ipv6_address: Option<String>,
+    pub(crate) mac_address: Option<String>,
     pub(crate) interface_name: Option<String>,
 }
 
@@ -164,11 +170,15 @@ pub(crate) struct Link<'a> {
 }
 
 impl Project {
-    /// Parses the output of `docker compose config --format json`.
+    /// Parses the output of `docker compose config`, in JSON or in YAML.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
-        serde_json::from_str(text)
-            .and_then(Self::from_document)
-            .context("cannot parse the output of `docker compose config`")
+        let failure = "cannot parse the output of `docker compose config`";
+        let document = if text.starts_with('{') {
+            serde_json::from_str(text).context(failure)?
+        } else {
+            yaml_serde::from_str(text).context(failure)?
+        };
+        Self::from_document(document).context(failure)
     }
 
     /// Returns the cluster's name for the network `key`, as a value for a Compose file. A default
@@ -278,9 +288,26 @@ impl Project {
     /// Returns the image that a service names, or else the name under which Compose builds it.
     pub(crate) fn image_of(&self, name: &str) -> String {
         match self.services[name].image.as_str() {
-            "" => format!("{}-{name}", self.name),
+            "" => format!("{}{}{name}", self.name, self.separator()),
             image => image.to_owned(),
         }
+    }
+
+    /// Returns the text between the parts of the names that Compose gives to images and containers.
+    /// With `COMPOSE_COMPATIBILITY`, it is an underscore.
+    pub(crate) fn separator(&self) -> &str {
+        self.document[SEPARATOR_KEY].as_str().unwrap_or("-")
+    }
+
+    pub(crate) fn set_separator(&mut self, separator: &str) {
+        self.document[SEPARATOR_KEY] = separator.into();
+    }
+
+    /// Returns whether weft needs a name that has the separator: that of a built image, or of the
+    /// container whose volumes another one mounts.
+    pub(super) fn needs_separator(&self) -> bool {
+        let mut services = self.services.values();
+        services.any(|service| service.image.is_empty() || !service.volumes_from.is_empty())
     }
 
     /// Returns the fixed addresses on the network `key`.
@@ -407,7 +434,8 @@ impl Service {
     }
 
     pub(crate) fn has_engine_socket(&self) -> bool {
-        self.volumes.iter().any(|mount| mount.source.ends_with("/run/docker.sock"))
+        self.use_api_socket
+            || self.volumes.iter().any(|mount| mount.source.ends_with("/run/docker.sock"))
     }
 
     /// Returns the values of `network_mode`, `pid` and `ipc` that are set, such as `host` or
@@ -421,12 +449,27 @@ impl Service {
         self.namespaces().filter_map(|mode| mode.strip_prefix("service:"))
     }
 
+    /// Returns the services that Compose starts together with this one.
+    pub(crate) fn required_dependencies(&self) -> impl Iterator<Item = &str> {
+        let required = self.depends_on.iter().filter(|(_, dependency)| dependency.is_required());
+        required.map(|(name, _)| name.as_str())
+    }
+
     pub(crate) fn uses_host_network(&self) -> bool {
         self.network_mode.as_deref() == Some("host")
     }
 
+    /// Returns whether the service has a fixed IP or MAC address.
     pub(crate) fn has_fixed_address(&self) -> bool {
-        self.networks.values().flatten().flat_map(Attachment::addresses).next().is_some()
+        let has_ip = self.networks.values().flatten().flat_map(Attachment::addresses).count() > 0;
+        has_ip || self.networks.keys().any(|key| self.mac_address_on(key).is_some())
+    }
+
+    /// Returns the fixed MAC address that the service may have on the network `key`.
+    pub(crate) fn mac_address_on(&self, key: &str) -> Option<&str> {
+        let attachment = self.networks.get(key)?.as_ref();
+        let own = attachment.and_then(|attachment| attachment.mac_address.as_deref());
+        own.or(self.mac_address.as_deref())
     }
 
     pub(crate) fn writable_mounts(&self) -> impl Iterator<Item = &Mount> {
@@ -505,5 +548,39 @@ impl Port {
     pub(crate) fn address(&self) -> Option<IpAddr> {
         let text = self.host_ip.trim_matches(['[', ']']);
         text.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn yaml_is_read_like_json() {
+        let text = "name: shop
+services:
+  web:
+    build:
+      ssh:
+        - 'default: /shop/key'
+    ports:
+      - {target: 80, published: \"8080\", protocol: tcp}
+    networks:
+      default: null
+";
+        let project = Project::parse(text).unwrap();
+
+        assert_eq!(project.services["web"].ports[0].mapping(), "8080:80/tcp");
+        assert_eq!(project.document["services"]["web"]["build"]["ssh"][0], "default: /shop/key");
+    }
+
+    #[test]
+    fn separator_names_built_images_in_every_copy_of_the_document() {
+        let mut project = Project::parse(r#"{"name": "shop", "services": {"web": {}}}"#).unwrap();
+        assert_eq!(project.image_of("web"), "shop-web");
+
+        project.set_separator("_");
+
+        assert_eq!(Project::from_document(project.document).unwrap().image_of("web"), "shop_web");
     }
 }

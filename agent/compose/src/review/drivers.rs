@@ -115,6 +115,12 @@ fn replacement(project: &Project, key: &str, state: &HostState) -> String {
         );
     }
 
+    // A deployment converts any other network, unless containers outside the project use it.
+    if project.services.values().any(|service| service.has_hosts) {
+        return "keep these services on one host, or give them a network that only this project uses"
+            .into();
+    }
+
     // Offer `weft network create` only if it works. It cannot set a source address, or take a
     // subnet that an existing bridge holds.
     let has_source_address = network.driver_opts.keys().any(|option| option.contains(".host_ip"));

@@ -50,7 +50,7 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
         let is_placed_by_weft = project.is_spread() && service.is_placed();
         if !is_placed_by_weft {
             advice.extend(network_mode(name, service));
-            advice.extend(service.links().map(|link| local_link(name, link)));
+            advice.extend(service.links().map(|link| local_link(name, service, link)));
         }
         advice.extend(unsupported(name, service, &exempt));
     }
@@ -177,7 +177,19 @@ fn network_mode(name: &str, service: &Service) -> Option<Advice> {
 }
 
 /// Reports a link, because Compose links only to the containers on its own host.
-fn local_link(name: &str, Link { target, alias }: Link<'_>) -> Advice {
+fn local_link(name: &str, service: &Service, Link { target, alias }: Link<'_>) -> Advice {
+    if matches!(service.network_mode.as_deref(), Some("bridge" | "default")) {
+        let problem = format!(
+            "{name} resolves {alias} only through its link, because Docker's default bridge has no \
+             DNS. Both services must run on one host"
+        );
+        let remedy = format!(
+            "keep the link. To separate them, give {name} and {target} `networks` in place of \
+             `network_mode`"
+        );
+        return Advice::note("link", &[name], problem, remedy);
+    }
+
     if alias == target {
         let problem = format!("the link of {name} makes Compose start {target} on the same host");
         let remedy = format!("remove the link, because {target} resolves without it");
@@ -300,6 +312,26 @@ mod tests {
             let found = summary(&check(&on_app(json!({"web": service})), &HostState::default()));
             assert_eq!(found, expected.into_iter().collect::<Vec<_>>(), "{service}");
         }
+    }
+
+    #[test]
+    fn link_on_the_default_bridge_must_stay() {
+        for link in ["db", "db:mysql"] {
+            let project = on_app(json!({"web": {"network_mode": "bridge", "links": [link]}}));
+
+            let advice = check(&project, &HostState::default());
+
+            assert_eq!(summary(&advice), ["note network-mode web", "note link web"]);
+            assert!(advice[1].remedy.starts_with("keep the link"), "{advice:?}");
+        }
+    }
+
+    #[test]
+    fn service_with_the_label_gets_no_advice_to_add_it() {
+        let mut web = publishing("", "tcp");
+        web["labels"] = json!({"weft.publish": "443"});
+
+        assert_eq!(summary(&check(&on_app(json!({"web": web})), &HostState::default())), [""; 0]);
     }
 
     #[test]

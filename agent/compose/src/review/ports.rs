@@ -142,6 +142,12 @@ fn bound_ports(name: &str, service: &Service) -> Option<Advice> {
     Some(Advice::note("published-port", &[name], problem, remedy))
 }
 
+/// Returns whether the label `weft.publish` could replace a service's ports. A service that has the
+/// label keeps its other ports on purpose.
+pub(crate) fn could_use_label(service: &Service) -> bool {
+    !service.labels.contains_key("weft.publish") && !PortRun::merge(&service.ports).is_empty()
+}
+
 /// Suggests the label `weft.publish` for a service's public ports, if it would be valid.
 fn suggest_label(
     name: &str,
@@ -153,18 +159,26 @@ fn suggest_label(
     let entries: Vec<_> = runs.iter().map(PortRun::label_entry).collect();
     let label = entries.join(" ");
     let labels = [("weft.publish".into(), label.clone())].into();
-    if !matches!(ServiceLabels::parse(&labels), Ok(Some(_))) {
+    if !could_use_label(service) || !matches!(ServiceLabels::parse(&labels), Ok(Some(_))) {
         return None;
     }
 
-    let host_ports: Vec<_> = runs.iter().map(PortRun::host_ports).collect();
+    let mut closed_ports: Vec<_> = runs.iter().map(PortRun::host_ports).collect();
+    if let Some(status) = state.in_cluster(network) {
+        let allowed = &status.settings.label_ports;
+        closed_ports
+            .retain(|ports| !ports.parse().is_ok_and(|range: PortRange| range.is_within(allowed)));
+    }
+
     let problem =
         format!("{name} publishes {} only on the hosts that run it", join_with_and(entries));
-    let remedy = format!(
+    let mut remedy = format!(
         "to accept connections on every host, replace those ports with the label \
-         `weft.publish: \"{label}\"`, and {}",
-        permission(network, &host_ports, state)
+         `weft.publish: \"{label}\"`"
     );
+    if !closed_ports.is_empty() {
+        remedy += &format!(", and {}", permission(network, &closed_ports, state));
+    }
     Some(Advice::note("published-port", &[name], problem, remedy))
 }
 

@@ -23,11 +23,14 @@ pub(super) type Detours<'a> = BTreeMap<&'a str, String>;
 
 /// Finds the unencrypted networks whose hosts a new placement connects only through a relay. VXLAN
 /// cannot use one.
-pub(super) async fn find_detours<'a>(agent: &Client, placement: &Placement<'a>) -> Detours<'a> {
+pub(super) async fn find_detours<'a>(
+    agent: &Client,
+    placement: &Placement<'a>,
+) -> anyhow::Result<Detours<'a>> {
     let layout = placement.layout;
     let mut detours = Detours::new();
     if placement.is_unchanged() || layout.state.hosts.len() < 3 {
-        return detours;
+        return Ok(detours);
     }
 
     let mut results = BTreeMap::new();
@@ -38,13 +41,18 @@ pub(super) async fn find_detours<'a>(agent: &Client, placement: &Placement<'a>) 
         }
 
         if !results.contains_key(&nodes) {
-            let scope = TunnelScope::Nodes(nodes.iter().copied().collect());
-            let test = test_tunnels(agent, scope).await.unwrap_or_default();
-            results.insert(nodes.clone(), test.detours.into_iter().next());
+            results.insert(nodes.clone(), find_detour(agent, &nodes).await?);
         }
         detours.extend(results[&nodes].clone().map(|detour| (key.as_str(), detour)));
     }
-    detours
+    Ok(detours)
+}
+
+async fn find_detour(agent: &Client, nodes: &Nodes) -> anyhow::Result<Option<String>> {
+    match test_tunnels(agent, TunnelScope::Nodes(nodes.iter().copied().collect())).await {
+        Ok(test) => Ok(test.detours.into_iter().next()),
+        Err(error) => Err(error.context("cannot test the paths between the project's hosts")),
+    }
 }
 
 /// Reports the networks that have a detour, and stay unencrypted.

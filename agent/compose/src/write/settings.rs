@@ -46,7 +46,7 @@ fn reference_lines(layout: &Layout<'_>, service: &Service) -> Vec<String> {
             continue;
         };
 
-        let first_replica = format!("${{COMPOSE_PROJECT_NAME}}-{name}-1");
+        let first_replica = ["${COMPOSE_PROJECT_NAME}", name, "1"].join(layout.project.separator());
         let container = owner.container_name.as_ref().unwrap_or(&first_replica);
         sources.push(format!("container:{container}{mode}"));
         referenced.push(name);

@@ -10,6 +10,8 @@ mod connection;
 pub mod protocol;
 pub mod compose_output;
 pub mod tree;
+pub mod index;
+pub mod cache;
 pub mod paths;
 
 pub use self::{

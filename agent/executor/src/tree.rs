@@ -14,7 +14,7 @@ use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::paths::{checksum, text};
+use crate::{index::checksum, paths::text};
 
 /// The entries of a directory, by paths that start with `./`.
 pub type Tree = BTreeMap<PathBuf, Entry>;
@@ -89,7 +89,8 @@ pub fn walk(
     Ok(found)
 }
 
-/// Like [`walk`], but also reads the contents.
+/// Like [`walk`], but also has the checksums. Reads only the files that the [index](crate::index)
+/// does not know.
 pub fn read(
     root: &Path,
     start: &Path,

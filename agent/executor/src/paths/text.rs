@@ -85,12 +85,12 @@ pub fn encode(path: &Path) -> String {
     text
 }
 
-fn decode(text: &str) -> Option<PathBuf> {
+pub(crate) fn decode(text: &str) -> Option<PathBuf> {
     let mut parts = text.split('\0');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
         bytes.extend(hex::decode(part.get(..2)?).ok()?);
-        bytes.extend(part[2..].as_bytes());
+        bytes.extend(&part.as_bytes()[2..]);
     }
     Some(OsString::from_vec(bytes).into())
 }

@@ -12,8 +12,9 @@ use anyhow::Context as _;
 use weft_host::container::volumes::PLACEHOLDER;
 
 use crate::{
+    index::{self, checksum},
     operations::{Account, Operation, step::Step},
-    paths::{Paths, checksum},
+    paths::Paths,
     protocol::files::{DescribeFiles, ListFiles, Stamp, StampFiles},
     tree::{Content, Entry, Tree, if_present, unreadable},
 };
@@ -29,6 +30,7 @@ impl Operation for DescribeFiles {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Tree> {
+        index::load(&step.host.project);
         let mut tree = Tree::new();
         for path in &self.paths {
             step.host.check()?;
@@ -96,6 +98,7 @@ impl Operation for StampFiles {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Vec<Option<Stamp>>> {
+        index::load(&step.host.project);
         let mut stamps = Vec::new();
         for path in &self.paths {
             step.host.check()?;

@@ -7,7 +7,7 @@
 use std::{
     fs::{self, DirBuilder, File, Permissions},
     io::{self, Read},
-    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, lchown, symlink},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink},
     path::{Component, Path, PathBuf},
 };
 
@@ -23,8 +23,9 @@ use nix::{
 use tar::{Archive, EntryType};
 
 use crate::{
+    index,
     operations::{Account, Operation, step::Step},
-    paths::dotted,
+    paths::{Hashing, dotted},
     protocol::files::{BACKUP_SUFFIX, InstallFiles, InstallStep},
     tree::{Content, Entry, Owner, if_present},
 };
@@ -32,6 +33,14 @@ use crate::{
 const STAGING: &str = ".weft-files";
 /// The name of a copy from another file system, until it is complete.
 const DRAFT: &str = ".weft-draft";
+
+/// A file or link that has been unpacked.
+struct Member {
+    path: PathBuf,
+    staged: PathBuf,
+    /// `None` for a link.
+    checksum: Option<String>,
+}
 
 impl Operation for InstallFiles {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
@@ -53,16 +62,15 @@ impl Operation for InstallFiles {
 
 impl InstallFiles {
     fn install(&self, input: &mut dyn Read, staging: &Path) -> anyhow::Result<()> {
-        let paths = unpack(input, staging)?;
+        let members = unpack(input, staging)?;
 
         for step in &self.steps {
             self.take(step).with_context(|| format!("cannot change {}", step.path().display()))?;
         }
-        for (index, path) in paths.iter().enumerate() {
-            let target = Path::new(&self.directory).join(path);
-            create_parent(&target)
-                .and_then(|()| relocate(&staging.join(index.to_string()), &target))
-                .with_context(|| format!("cannot install {}", path.display()))?;
+        for member in members {
+            member
+                .install(Path::new(&self.directory))
+                .with_context(|| format!("cannot install {}", member.path.display()))?;
         }
         Ok(())
     }
@@ -104,9 +112,28 @@ impl InstallFiles {
     }
 }
 
-/// Unpacks each member under its index, and returns the members' paths.
-fn unpack(input: &mut dyn Read, staging: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let mut paths = Vec::new();
+impl Member {
+    fn install(&self, directory: &Path) -> io::Result<()> {
+        let target = directory.join(&self.path);
+        let staged = self.staged.symlink_metadata()?;
+        create_parent(&target)?;
+        relocate(&self.staged, &target)?;
+
+        // A service may have written to the file already.
+        if let Some(checksum) = &self.checksum
+            && let Some(installed) = if_present(target.symlink_metadata())?
+            && installed.ino() == staged.ino()
+            && installed.modified()? == staged.modified()?
+        {
+            index::remember_installed(&target, &installed, checksum);
+        }
+        Ok(())
+    }
+}
+
+/// Unpacks each member under its number.
+fn unpack(input: &mut dyn Read, staging: &Path) -> anyhow::Result<Vec<Member>> {
+    let mut members = Vec::new();
     let mut archive = Archive::new(input);
     for member in archive.entries()? {
         let mut member = member?;
@@ -114,20 +141,28 @@ fn unpack(input: &mut dyn Read, staging: &Path) -> anyhow::Result<Vec<PathBuf>> 
         let is_inside = path.components().skip(1).all(|part| matches!(part, Component::Normal(_)));
         ensure!(is_inside && path.is_relative(), "{} is outside the project", path.display());
 
-        unpack_member(&mut member, &staging.join(paths.len().to_string()))
+        let staged = staging.join(members.len().to_string());
+        let checksum = unpack_member(&mut member, &staged)
             .with_context(|| format!("cannot receive {}", path.display()))?;
-        paths.push(path);
+        members.push(Member { path, staged, checksum });
     }
 
     // An archive that is cut off between two members looks complete, but the input then fails.
     io::copy(archive.into_inner(), &mut io::sink())?;
-    Ok(paths)
+    Ok(members)
 }
 
-fn unpack_member(member: &mut tar::Entry<'_, impl Read>, path: &Path) -> anyhow::Result<()> {
+/// Returns the checksum of a regular file.
+fn unpack_member(
+    member: &mut tar::Entry<'_, impl Read>,
+    path: &Path,
+) -> anyhow::Result<Option<String>> {
+    let mut checksum = None;
     match member.header().entry_type() {
         EntryType::Regular => {
-            let bytes = io::copy(member, &mut File::create_new(path)?)?;
+            let mut content = Hashing::new(&mut *member);
+            let bytes = io::copy(&mut content, &mut File::create_new(path)?)?;
+            checksum = Some(content.checksum());
             ensure!(bytes == member.size(), "the archive is incomplete");
         }
         EntryType::Symlink => symlink(member.link_name()?.context("the link is empty")?, path)?,
@@ -137,7 +172,8 @@ fn unpack_member(member: &mut tar::Entry<'_, impl Read>, path: &Path) -> anyhow:
     let header = member.header();
     let owner = Owner { uid: header.uid()?.try_into()?, gid: header.gid()?.try_into()? };
     set_attributes(path, header.mode()?, owner)?;
-    Ok(set_time(path, header.mtime()?.try_into()?)?)
+    set_time(path, header.mtime()?.try_into()?)?;
+    Ok(checksum)
 }
 
 /// Renames a file to its backup. An earlier backup gets a number, as with `mv --backup=numbered`.

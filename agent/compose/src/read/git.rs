@@ -1,53 +1,49 @@
-//! Asks Git which files of a directory it tracks or ignores.
+//! Asks Git which files of a directory it tracks or ignores, and which differ from its version.
+//!
+//! Git does every comparison itself, because a clean file can differ from the stored one through
+//! line endings or a filter such as LFS. The files of a submodule count like any others.
+
+mod repository;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeMap,
-    ffi::OsStr,
-    io::{Seek as _, Write as _},
-    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _, process::CommandExt as _},
+    io,
     path::{Path, PathBuf},
-    process::Command,
 };
 
-use anyhow::{Context as _, ensure};
-use nix::unistd::{User, geteuid};
-use sha2::{Digest as _, Sha256};
+use anyhow::Context as _;
+use weft_executor::{index::Sighting, tree::if_present};
 
+use self::repository::{Repository, Staged};
 use super::paths::{Paths, dotted};
 
 /// A directory in a Git checkout. All paths are relative to that directory, and start with `./`.
+#[derive(Clone)]
 pub(crate) struct Git {
     directory: PathBuf,
-    /// The user and group that own the repository.
-    uid: u32,
-    gid: u32,
-    /// The object ID of each file in the index.
-    objects: BTreeMap<PathBuf, String>,
+    /// The repository at `.`, and each submodule that is checked out.
+    repositories: BTreeMap<PathBuf, Repository>,
+    /// Each file's entry in its own repository.
+    files: BTreeMap<PathBuf, Staged>,
 }
 
 impl Git {
-    /// Returns `None` if `directory` is not part of a checkout.
+    /// Returns `None` if `directory` is not part of a checkout. Fails if it is, and Git fails.
     pub(crate) fn open(directory: &Path) -> anyhow::Result<Option<Self>> {
-        let mut repositories = directory.ancestors().map(|parent| parent.join(".git").metadata());
-        let Some(repository) = repositories.find_map(Result::ok) else { return Ok(None) };
+        let Some(repository) = Repository::find(directory)? else { return Ok(None) };
+        let is_whole = repository.is_whole();
         let mut git = Self {
             directory: directory.into(),
-            uid: repository.uid(),
-            gid: repository.gid(),
-            objects: BTreeMap::new(),
+            repositories: BTreeMap::new(),
+            files: BTreeMap::new(),
         };
-
-        // Each entry has the form `MODE OBJECT STAGE<tab>PATH`.
-        let listing = git.run(&["ls-files", "-z", "--stage", "--recurse-submodules"], b"")?;
-        for entry in String::from_utf8_lossy(&listing).split_terminator('\0') {
-            let (fields, path) = entry.split_once('\t').context("unexpected output from Git")?;
-            git.objects.insert(dotted(path), fields.split(' ').nth(1).unwrap_or_default().into());
-        }
+        git.add(dotted(""), repository)?;
 
         // A repository further up may be unrelated, such as one for the dotfiles of a home
         // directory. Its rules would ignore the whole project.
-        let is_related = !git.objects.is_empty() || directory.join(".git").exists();
-        Ok(is_related.then_some(git))
+        Ok((is_whole || !git.files.is_empty()).then_some(git))
     }
 
     /// Returns whether Git tracks the file at `path`, or a file below it.
@@ -57,127 +53,159 @@ impl Git {
 
     /// Returns the tracked files at or below `path`.
     pub(crate) fn files_in<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = &'a PathBuf> {
-        let from_path = self.objects.range(path.to_owned()..).map(|(file, _)| file);
+        let from_path = self.files.range(path.to_owned()..).map(|(file, _)| file);
         from_path.take_while(move |file| file.starts_with(path))
     }
 
-    /// Returns the SHA-256 checksum of Git's version of each file at or below `path`. For a symbolic
-    /// link, that is the checksum of its target's name.
-    ///
-    /// This reads the contents instead of asking for the modified files, because Git can be told to
-    /// overlook the changes to a file.
-    pub(crate) fn checksums(&self, path: &Path) -> anyhow::Result<BTreeMap<PathBuf, String>> {
-        let request: String =
-            self.files_in(path).map(|file| format!("{}\n", self.objects[file])).collect();
-        let output = self.run(&["cat-file", "--batch=%(objectsize)"], request.as_bytes())?;
+    /// Returns the files at or below `path` that exist with the content of Git's version, in any
+    /// mode. That also holds if Git has been told to overlook their changes.
+    pub(crate) fn clean_files(&self, path: &Path) -> anyhow::Result<Paths> {
+        let mut clean = Paths::default();
+        let mut unknown: BTreeMap<&Path, Vec<Unknown<'_>>> = BTreeMap::new();
+        for file in self.files_in(path) {
+            let absolute = self.directory.join(file);
+            let metadata = match if_present(absolute.symlink_metadata()) {
+                // A database has made its directory private, so that is no longer Git's version.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => continue,
+                result => result.with_context(|| format!("cannot read {}", file.display()))?,
+            };
+            let Some(metadata) = metadata.filter(|metadata| !metadata.is_dir()) else { continue };
 
-        // Each response is a line with the size, followed by the content and a line feed.
-        let mut unread = &output[..];
+            let sighting = Sighting::new(&absolute, &metadata);
+            match sighting.recall(&self.files[file].object).as_deref() {
+                Some(CLEAN) => drop(clean.insert(file)),
+                Some(_) => {}
+                None => {
+                    unknown.entry(self.top_of(file)).or_default().push(Unknown { file, sighting })
+                }
+            }
+        }
+
+        for (top, files) in unknown {
+            let entries: Vec<_> = files.iter().map(|unknown| &self.files[unknown.file]).collect();
+            let modified = self.repositories[top].modified(&entries)?;
+
+            for Unknown { file, sighting } in files {
+                let entry = &self.files[file];
+                if modified.contains(&entry.path) {
+                    sighting.remember(&entry.object, MODIFIED);
+                } else {
+                    sighting.remember(&entry.object, CLEAN);
+                    clean.insert(file);
+                }
+            }
+        }
+        Ok(clean)
+    }
+
+    /// Returns the SHA-256 checksum that a tracked `file` has in a clean checkout. For a symbolic
+    /// link, that is the checksum of its target's name. This reads Git's version.
+    pub(crate) fn checksum(&self, file: &Path) -> anyhow::Result<Option<String>> {
+        let entry = self.files.get(file).filter(|entry| !entry.is_submodule());
+        entry.map(|entry| self.repositories[self.top_of(file)].checksum(entry)).transpose()
+    }
+
+    /// Returns the [checksum](Self::checksum) of each tracked file at or below `path`.
+    pub(crate) fn checksums(&self, path: &Path) -> anyhow::Result<BTreeMap<PathBuf, String>> {
         let mut checksums = BTreeMap::new();
         for file in self.files_in(path) {
-            let line_end = memchr::memchr(b'\n', unread).context("unexpected output from Git")?;
-            let size = String::from_utf8_lossy(&unread[..line_end]).parse::<usize>();
-            unread = &unread[line_end + 1..];
-
-            // Git reports the files of a submodule as missing.
-            let Ok(size) = size else { continue };
-            ensure!(unread.len() > size, "unexpected output from Git");
-            checksums.insert(file.clone(), hex::encode(Sha256::digest(&unread[..size])));
-            unread = &unread[size + 1..];
+            checksums.extend(self.checksum(file)?.map(|checksum| (file.clone(), checksum)));
         }
         Ok(checksums)
     }
 
     /// Returns the existing paths that Git ignores. A directory stands for everything in it.
     pub(crate) fn ignored(&self) -> anyhow::Result<Paths> {
-        let options =
-            ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"];
-        let mut ignored = parse_paths(&self.run(&options, b"")?);
-
-        // Git lists a submodule or a nested repository as one entry, and does not look inside.
-        let entries =
-            self.run(&["ls-files", "-z", "--cached", "--others", "--exclude-standard"], b"")?;
-        for entry in &parse_paths(&entries) {
-            let directory = self.directory.join(entry);
-            let is_repository = !directory.is_symlink() && directory.join(".git").exists();
-            if is_repository
-                && entry != Path::new(".")
-                && let Some(nested) = Self::open(&directory)?
-            {
-                ignored.extend(nested.ignored()?.iter().map(|path| dotted(entry.join(path))));
-            }
-        }
-        Ok(ignored)
+        self.others(&["--ignored", "--directory"])
     }
 
     /// Returns the files at or below `path` that Git neither tracks nor ignores.
     pub(crate) fn untracked(&self, path: &Path) -> anyhow::Result<Paths> {
-        let path = path.to_string_lossy();
-        let options = [
-            "--literal-pathspecs",
-            "ls-files",
-            "-z",
-            "--others",
-            "--exclude-standard",
-            "--",
-            &path,
-        ];
-        Ok(parse_paths(&self.run(&options, b"")?))
+        let mut files = self.others(&[])?;
+        files.retain(|file| file.starts_with(path));
+        Ok(files)
     }
 
-    /// Returns those of `paths` that Git would ignore. They need not exist.
+    /// Returns those of `paths` that Git would ignore. They need not exist. Git cannot look below a
+    /// link, or into a submodule that is not checked out, so such a path counts as ignored.
     pub(crate) fn ignored_among(&self, paths: &Paths) -> anyhow::Result<Paths> {
-        let mut request = Vec::new();
+        let is_opaque = |directory: &Path| {
+            self.files.get(directory).is_some_and(Staged::is_submodule)
+                || self.directory.join(directory).is_symlink()
+        };
+
+        let mut ignored = Paths::default();
+        let mut questions: BTreeMap<&Path, Paths> = BTreeMap::new();
         for path in paths {
-            request.extend(path.as_os_str().as_bytes());
-            request.push(0);
+            if path.ancestors().skip(1).any(is_opaque) {
+                ignored.insert(path);
+            } else {
+                let top = self.top_of(path);
+                questions.entry(top).or_default().insert(dotted(path.strip_prefix(top)?));
+            }
         }
-        Ok(parse_paths(&self.run(&["check-ignore", "-z", "--stdin"], &request)?))
+
+        for (top, paths) in questions {
+            ignored.extend(below(top, &self.repositories[top].ignored_among(&paths)?));
+        }
+        Ok(ignored)
     }
 
-    fn run(&self, arguments: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
-        // Pass the input in a file. With a pipe, Git could block on its output before it has read
-        // all of its input.
-        let mut input_file = tempfile::tempfile()?;
-        input_file.write_all(input)?;
-        input_file.rewind()?;
+    /// Adds the files of the repository at `top`, and those of its submodules.
+    fn add(&mut self, top: PathBuf, repository: Repository) -> anyhow::Result<()> {
+        for entry in repository.staged()? {
+            let path = dotted(top.join(&entry.path));
+            let submodule = if entry.is_submodule() && path != top {
+                Repository::find(&self.directory.join(&path))?.filter(Repository::is_whole)
+            } else {
+                None
+            };
 
-        let output =
-            self.command().args(arguments).stdin(input_file).output().context("cannot run Git")?;
-
-        // `check-ignore` exits with status 1 if it finds nothing.
-        let has_succeeded = matches!(output.status.code(), Some(0 | 1));
-        ensure!(has_succeeded, "Git failed: {}", String::from_utf8_lossy(&output.stderr).trim());
-        Ok(output.stdout)
+            match submodule {
+                Some(submodule) => self.add(path, submodule)?,
+                None => drop(self.files.insert(path, entry)),
+            }
+        }
+        self.repositories.insert(top, repository);
+        Ok(())
     }
 
-    fn command(&self) -> Command {
-        let mut git = Command::new("git");
-        git.current_dir(&self.directory);
+    /// Returns the key of the innermost repository above `path`.
+    fn top_of(&self, path: &Path) -> &Path {
+        let mut above = path.ancestors().skip(1);
+        let innermost = above.find_map(|ancestor| self.repositories.get_key_value(ancestor));
+        innermost.map_or_else(|| Path::new("."), |(top, _)| top)
+    }
 
-        // A repository's configuration can start programs, so root runs Git as its owner. That also
-        // applies the owner's global ignore rules.
-        if geteuid().is_root() {
-            git.args(["-c", "safe.directory=*"]).uid(self.uid).gid(self.gid);
-            let owner = User::from_uid(self.uid.into()).ok().flatten();
-            git.env("HOME", owner.map_or_else(|| "/nonexistent".into(), |owner| owner.dir));
+    fn others(&self, options: &[&str]) -> anyhow::Result<Paths> {
+        let mut paths = Paths::default();
+        for (top, repository) in &self.repositories {
+            paths.extend(below(top, &repository.others(options)?));
         }
-        git
+        Ok(paths)
     }
 }
 
-/// Returns whether the regular file at the absolute `path` has the content that Git has for it.
+/// A file that Git has not compared since its last change.
+struct Unknown<'a> {
+    file: &'a PathBuf,
+    sighting: Sighting,
+}
+
+/// Returns whether Git confirms that the regular file at the absolute `path` has its version.
 pub(crate) fn is_committed(path: &Path) -> bool {
     let compare = || {
         let git = Git::open(path.parent()?).ok()??;
         let name = dotted(path.file_name()?);
-        let committed = git.checksums(&name).ok()?.remove(&name)?;
-        Some(committed == super::paths::checksum(path).ok()?)
+        Some(git.clean_files(&name).ok()?.contains(&name))
     };
     compare().unwrap_or(false)
 }
 
-fn parse_paths(output: &[u8]) -> Paths {
-    let names = output.split(|byte| *byte == 0).filter(|name| !name.is_empty());
-    names.map(|name| dotted(OsStr::from_bytes(name))).collect()
+fn below(top: &Path, paths: &Paths) -> impl Iterator<Item = PathBuf> {
+    paths.iter().map(move |path| dotted(top.join(path)))
 }
+
+/// The results of a comparison, as the [index](weft_executor::index) has them for each object.
+const CLEAN: &str = "clean";
+const MODIFIED: &str = "modified";

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::image::{Image, canonical_tag, repository};
+pub use self::image::{Image, Provenance, canonical_tag, repository};
 use super::compose::Invocation;
 
 /// The repository of the tags that a build has until its service is updated.

@@ -67,7 +67,7 @@ impl Operation for ListImages {
         let listing = run(step.host.docker().args(["image", "ls", "-aq", "--no-trunc"]))?;
         let ids: BTreeSet<String> = listing.lines().map(Into::into).collect_tree();
 
-        let images = inspect_all(step.host, &Vec::from_iter(ids))?;
+        let images = inspect_all(step.host, &ids.into_iter().collect::<Vec<_>>())?;
         Ok(images.into_iter().flatten().filter(|image| !image.layers.is_empty()).collect())
     }
 }

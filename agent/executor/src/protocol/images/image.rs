@@ -30,6 +30,39 @@ pub struct Image {
     pub created: i64,
     /// The Unix time at which the host last gave it a tag.
     pub tagged: i64,
+    pub provenance: Provenance,
+}
+
+/// The way in which an image came to its host, as far as Docker shows it.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Provenance {
+    Pulled,
+    /// It was built or loaded there.
+    Local,
+    /// Compose has built it for this project, on that host or before a push.
+    Project(String),
+    #[default]
+    Unknown,
+}
+
+impl Provenance {
+    fn of(inspection: &Value) -> Self {
+        // The containerd store gives every tag a digest, but newer releases report an `Identity`.
+        // In the classic store, a digest proves a pull or a push, and only a pull sets no time.
+        let is_classic =
+            inspection["Descriptor"].is_null() && !inspection["GraphDriver"]["Data"].is_null();
+        let has_digest = !strings(&inspection["RepoDigests"]).is_empty();
+        let is_tagged = unix_time(&inspection["Metadata"]["LastTagTime"]) > 0;
+        let project = inspection["Config"]["Labels"]["com.docker.compose.project"].as_str();
+
+        if inspection["Identity"]["Build"].is_array() || (is_classic && !has_digest) {
+            Self::Local
+        } else if inspection["Identity"]["Pull"].is_array() || (is_classic && !is_tagged) {
+            Self::Pulled
+        } else {
+            project.map_or(Self::Unknown, |project| Self::Project(project.into()))
+        }
+    }
 }
 
 impl From<Value> for Image {
@@ -73,6 +106,7 @@ impl From<Value> for Image {
                 .collect(),
             created: unix_time(&inspection["Created"]),
             tagged: unix_time(&inspection["Metadata"]["LastTagTime"]),
+            provenance: Provenance::of(&inspection),
         }
     }
 }
@@ -140,6 +174,29 @@ mod tests {
 
         assert!(!image("database").is_same(&image("cache")));
         assert!(image("database").is_same(&image("database")));
+    }
+
+    #[test]
+    fn provenance_follows_the_signs_of_each_store() {
+        let classic = |digests: Value, tagged: &str| {
+            json!({
+                "GraphDriver": {"Data": {}}, "RepoDigests": digests, "Metadata": {"LastTagTime": tagged},
+            })
+        };
+        let containerd = |identity: Value| json!({"Descriptor": {}, "Identity": identity});
+        let shop = || Provenance::Project("shop".into());
+
+        for (mut inspection, expected) in [
+            (classic(json!(["app@sha256:00"]), "0001-01-01T00:00:00Z"), Provenance::Pulled),
+            (classic(json!([]), "2027-01-05T19:45:33Z"), Provenance::Local),
+            (classic(json!(["app@sha256:00"]), "2027-01-05T19:45:33Z"), shop()),
+            (containerd(json!({"Pull": [{}]})), Provenance::Pulled),
+            (containerd(json!({"Build": [{}]})), Provenance::Local),
+            (containerd(json!(null)), shop()),
+        ] {
+            inspection["Config"] = json!({"Labels": {"com.docker.compose.project": "shop"}});
+            assert_eq!(Provenance::of(&inspection), expected, "{inspection}");
+        }
     }
 
     /// Hosts store fingerprints in `images.json`, so a change would rebuild every image.

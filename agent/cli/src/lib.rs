@@ -258,7 +258,10 @@ mod tests {
     #[test]
     fn every_command_has_an_example() {
         fn check(command: &clap::Command) {
-            for sub in command.get_subcommands().filter(|sub| sub.get_name() != "help") {
+            for sub in command
+                .get_subcommands()
+                .filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
+            {
                 let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
                 let parent = sub.has_subcommands();
                 assert!(parent || help.contains("Example"), "{} has no example", sub.get_name());

@@ -21,6 +21,7 @@ mod fixture;
 
 use clap::{Args, Subcommand};
 use weft_api::client::Client;
+use weft_executor::Executor;
 use weft_terminal::output::Output;
 
 use self::{
@@ -47,9 +48,17 @@ enum Command {
     Exec(Exec),
     Restart(Restart),
     Down(Down),
+    #[command(hide = true)]
+    Executor(Executor),
 }
 
 impl Compose {
+    /// Returns whether this is the executor. It must pass the SSH user's own environment to Compose,
+    /// because a project's files can refer to any variable.
+    pub fn is_executor(&self) -> bool {
+        matches!(self.command, Command::Executor(_))
+    }
+
     pub async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
             Command::Check(check) => check.run(agent, out).await,
@@ -59,6 +68,7 @@ impl Compose {
             Command::Exec(exec) => exec.run(agent, out).await,
             Command::Restart(restart) => restart.run(agent, out).await,
             Command::Down(down) => down.run(agent, out).await,
+            Command::Executor(executor) => executor.run(),
         }
     }
 }

@@ -2,11 +2,15 @@
 
 mod compose;
 mod data;
-mod docker;
 mod files;
 mod images;
 mod system;
+mod docker;
+pub(crate) mod host_tools;
+pub(crate) mod lock;
 pub(crate) mod step;
+mod tools_image;
+pub(crate) mod programs;
 
 use self::step::Step;
 use crate::protocol::Call;

@@ -9,6 +9,10 @@ pub mod docker;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+/// The number of this protocol. A host's own weft is used only if it has the same number, so raise it
+/// whenever a released message, frame or operation changes.
+pub const VERSION: u32 = 1;
+
 /// A request with a known type of response.
 pub trait Call: Into<Request> {
     type Response: DeserializeOwned + Serialize;
@@ -33,6 +37,16 @@ macro_rules! requests {
                 type Response = $response;
             }
         )*
+
+        /// Evaluates an expression with a request's own type.
+        macro_rules! dispatch {
+            ($request:expr, $call:ident => $body:expr) => {
+                match $request {
+                    $(Request::$name($call) => $body,)*
+                }
+            };
+        }
+        pub(crate) use dispatch;
     };
 }
 
@@ -41,6 +55,7 @@ requests! {
     system::Ping -> (),
     system::InspectHost -> system::Inspection,
     system::FindAccounts -> system::Namesakes,
+    system::StoreForeground -> system::StoredForeground,
 
     docker::ListContainers -> docker::Containers,
     docker::ControlContainers -> (),

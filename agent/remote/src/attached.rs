@@ -2,14 +2,16 @@
 
 use std::{
     io::{self, Read as _, Write as _},
+    mem,
     process::{Child, ChildStdout},
+    thread,
 };
 
 use anyhow::{bail, ensure};
 
 use super::{
     Disconnected, Shell,
-    login::{Input, Mode, READY, await_ready},
+    login::{Input, Log, Mode, READY, await_ready},
 };
 
 /// The exit code of ssh's own failures.
@@ -18,8 +20,7 @@ const SSH_FAILURE: u8 = 255;
 /// A running command. Its standard error goes to the user, and has nothing from the login scripts.
 pub struct Attached {
     child: Child,
-    /// Dropping the shell waits for the last of the command's standard error.
-    _shell: Shell,
+    _log: Log,
 }
 
 /// Ends this process with a command's exit status, and without a message.
@@ -36,15 +37,33 @@ impl Attached {
         input: Input,
         failures: &[(i32, &'static str)],
     ) -> anyhow::Result<Self> {
-        let script = format!("{setup}\nprintf {READY}\n{command}");
-        let mut child = shell.login.borrow_mut().start(&script, Mode::Attached(input))?;
+        Self::run(&shell, &format!("{setup}\nprintf {READY}\n{command}"), input, failures)
+    }
+
+    /// Logs in and starts `script`, whose output begins after it has printed [`READY`](super::READY).
+    /// `failures` explains its exit codes before that.
+    pub fn run(
+        shell: &Shell,
+        script: &str,
+        input: Input,
+        failures: &[(i32, &'static str)],
+    ) -> anyhow::Result<Self> {
+        let mut login = shell.login.borrow_mut();
+        let mut child = login.start(script, Mode::Attached(input))?;
+        let log = mem::take(&mut login.log);
 
         if let Err(output) = await_ready(&mut child) {
             // A terminal has no separate stream for errors.
             io::stderr().write_all(&output)?;
             return Err(super::login_failure(child.wait()?.code(), failures));
         }
-        Ok(Self { child, _shell: shell })
+
+        // Read the input only now, so that all of it is left for another attempt after a failure.
+        if input == Input::Own {
+            let mut destination = child.stdin.take().expect("stdin is piped");
+            thread::spawn(move || io::copy(&mut io::stdin(), &mut destination));
+        }
+        Ok(Self { child, _log: log })
     }
 
     /// Returns the command's standard output, which the caller must read.

@@ -15,6 +15,7 @@ use std::{
     env,
     ffi::OsStr,
     io::{self, Write as _},
+    os::fd::AsFd as _,
     process::Child,
 };
 
@@ -24,6 +25,7 @@ use clap::{
     builder::{StringValueParser, TypedValueParser},
     parser::ValueSource,
 };
+use nix::poll::{PollFd, PollFlags, poll};
 use weft_api::types::NodeStatus;
 use weft_shell::{ShellCommand, quote};
 
@@ -36,7 +38,7 @@ pub use self::{
     attached::{Attached, Exited},
     channel::{Channel, OnInterrupt, Reply},
     destinations::{Destination, Destinations},
-    login::Input,
+    login::{Input, READY},
 };
 use weft_terminal::interrupt;
 
@@ -137,6 +139,10 @@ impl Shell {
         Self::new(login)
     }
 
+    pub fn is_local(&self) -> bool {
+        self.login.borrow().is_local
+    }
+
     fn new(login: Login) -> Self {
         Self { session: RefCell::default(), login: login.into() }
     }
@@ -170,7 +176,7 @@ impl Shell {
         // Ignore write errors: if ssh exits early, it has already printed the reason.
         let _ = child.stdin.take().expect("stdin is piped").write_all(input);
         let output = script.finish(child);
-        self.login.borrow_mut().finish_log();
+        self.login.borrow_mut().log.finish();
         output
     }
 
@@ -183,7 +189,9 @@ impl Shell {
         self.login.borrow_mut().start(command, Mode::Piped)
     }
 
-    fn start_shielded(&self, command: &str) -> anyhow::Result<Child> {
+    /// Starts `command` as the SSH user, with pipes as its standard input and output. SSH ignores
+    /// the signals that [`interrupt`] this process, so the login is still there for the clean-up.
+    pub fn start_shielded(&self, command: &str) -> anyhow::Result<Child> {
         self.login.borrow_mut().start(command, Mode::Shielded)
     }
 }
@@ -191,13 +199,20 @@ impl Shell {
 /// Waits for the first output of a login, or for its end. A signal ends the login, which may be
 /// asking for a password.
 fn await_login(child: &mut Child) -> anyhow::Result<()> {
-    while !channel::has_output(child) {
+    while !has_output(child) {
         if let Err(interrupted) = interrupt::check() {
             child.kill()?;
             return Err(interrupted.into());
         }
     }
     Ok(())
+}
+
+/// Waits briefly, and returns whether a read of the child's output would not block.
+fn has_output(child: &Child) -> bool {
+    let stdout = child.stdout.as_ref().expect("stdout is piped");
+    let mut descriptors = [PollFd::new(stdout.as_fd(), PollFlags::POLLIN)];
+    poll(&mut descriptors, SIGNAL_POLL_MS).is_ok_and(|ready| ready > 0)
 }
 
 /// Returns the error for a login that has ended with `code` before it was ready.
@@ -280,6 +295,9 @@ if [ "$(id -u)" != 0 ]; then
   fi
 fi
 exec $sudo sh -c "$script" weft "$@""#;
+
+/// The time between two checks for a signal, while waiting for a login.
+const SIGNAL_POLL_MS: u8 = 200;
 
 /// The timeout options for OpenSSH. Without them, it waits for minutes to reach a dead host, and
 /// for hours if a host dies later.

@@ -30,9 +30,13 @@ pub(super) struct Login {
     /// The account to retry with if the first login fails.
     pub(super) fallback: Option<Account>,
     account: Account,
-    /// Delivers the text of the program's standard error once that stream has closed.
-    log: Option<Receiver<String>>,
+    pub(super) log: Log,
 }
+
+/// Delivers the text of a login's standard error once that stream has closed. Dropping it waits
+/// until the text has been forwarded.
+#[derive(Debug, Default)]
+pub(super) struct Log(Option<Receiver<String>>);
 
 /// The way in which a login is connected to this process.
 #[derive(Clone, Copy, Eq, PartialEq)]
@@ -65,7 +69,7 @@ impl Login {
             is_under_sudo: false,
             fallback: None,
             account: Account::Own,
-            log: None,
+            log: Log::default(),
         }
     }
 
@@ -87,13 +91,14 @@ impl Login {
 
         let mut child = self.spawn(&script, mode, Stdio::piped())?;
         let fallback = self.fallback.take();
-        self.log = child.stderr.take().map(|stderr| forward(stderr, marks_errors.then_some(READY)));
+        self.log.0 =
+            child.stderr.take().map(|stderr| forward(stderr, marks_errors.then_some(READY)));
         super::await_login(&mut child)?;
         let Err(banner) = await_ready(&mut child) else { return Ok(child) };
 
         // The login has failed.
         let code = child.wait()?.code();
-        let log = self.finish_log();
+        let log = self.log.finish();
         // Show the output, because cloud images that refuse a login print which user to log in as.
         io::stderr().write_all(&banner)?;
 
@@ -121,12 +126,6 @@ impl Login {
         bail!(Disconnected)
     }
 
-    /// Waits until the exited program's standard error has been forwarded, and returns its text.
-    /// Returns `None` if it was not captured, or stays open for too long.
-    pub(super) fn finish_log(&mut self) -> Option<String> {
-        self.log.take()?.recv_timeout(LOG_TIMEOUT).ok()
-    }
-
     fn spawn(&self, command: &str, mode: Mode, stderr: Stdio) -> anyhow::Result<Child> {
         let mut process = self.account.command(&self.program);
         if mode == Mode::Shielded && !self.is_local {
@@ -149,8 +148,10 @@ impl Login {
             arguments.splice(position..position, options.iter().map(ToString::to_string));
         }
         let stdin = match mode {
-            Mode::Attached(Input::Own | Input::Terminal) => Stdio::inherit(),
-            Mode::Attached(Input::Pipe) | Mode::Piped | Mode::Shielded => Stdio::piped(),
+            Mode::Attached(Input::Terminal) => Stdio::inherit(),
+            Mode::Attached(Input::Own | Input::Pipe) | Mode::Piped | Mode::Shielded => {
+                Stdio::piped()
+            }
         };
 
         process
@@ -164,9 +165,17 @@ impl Login {
     }
 }
 
-impl Drop for Login {
+impl Log {
+    /// Waits until the exited program's standard error has been forwarded, and returns its text.
+    /// Returns `None` if it was not captured, or stays open for too long.
+    pub(super) fn finish(&mut self) -> Option<String> {
+        self.0.take()?.recv_timeout(LOG_TIMEOUT).ok()
+    }
+}
+
+impl Drop for Log {
     fn drop(&mut self) {
-        self.finish_log();
+        self.finish();
     }
 }
 
@@ -218,8 +227,8 @@ fn forward(mut stderr: ChildStderr, mark: Option<&'static str>) -> Receiver<Stri
     receiver
 }
 
-/// The remote shell's first output, which proves that the login has succeeded.
-pub(super) const READY: &str = "weft-ready";
+/// The output which proves that a login has succeeded, and later that its command is ready.
+pub const READY: &str = "weft-ready";
 /// Parts of OpenSSH's messages about a changed or revoked host key. They are never translated.
 const BAD_HOST_KEY: [&str; 4] = ["HAS CHANGED", "Offending", "REVOKED", "revoked"];
 const MAX_LOG_BYTES: usize = 1 << 16;

@@ -63,10 +63,13 @@ pub(crate) struct Run {
 }
 
 impl crate::Cli {
-    /// Returns whether the command is `weft run`, which passes the caller's umask and environment
-    /// on to another program.
+    /// Returns whether the command is `weft run` or the executor, which pass the caller's umask and
+    /// environment on to other programs.
     pub fn runs_user_command(&self) -> bool {
-        matches!(self.command, crate::Command::Run(_))
+        match &self.command {
+            crate::Command::Compose(compose) => compose.is_executor(),
+            command => matches!(command, crate::Command::Run(_)),
+        }
     }
 }
 

@@ -1,1 +1,269 @@
 //! Carries out the [system requests](crate::protocol::system).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    io::{self, Write as _},
+    net::{IpAddr, Ipv6Addr},
+    panic,
+    path::Path,
+    process::Command,
+    thread::{self, ScopedJoinHandle},
+    time::Instant,
+};
+
+use anyhow::Context as _;
+use nix::unistd::{getegid, geteuid};
+use weft_host::container::host_file;
+use weft_model::CollectTree as _;
+
+use super::{
+    Operation, docker, lock,
+    step::{Host, Step, successful},
+};
+use crate::{
+    protocol::system::{
+        FindAccounts, InspectHost, Inspection, Lock, LockResult, Namesakes, Ping, StoreForeground,
+        StoredForeground, System, User,
+    },
+    tree::Owner,
+};
+
+/// The exit code of `getent` for a key that does not exist.
+const NO_SUCH_KEY: i32 = 2;
+const ORDINARY_USERS: std::ops::Range<u32> = 1000..65534;
+
+impl Operation for Lock {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<LockResult> {
+        let directory = Path::new(host_file::DIRECTORY);
+        let mut held = step.host.login.deployment_lock();
+        if held.is_none() {
+            *held = lock::acquire(directory, Instant::now().checked_add(self.wait), step.host)?;
+        }
+
+        Ok(match *held {
+            Some(_) => LockResult::Acquired,
+            None => LockResult::Held { project: lock::holder(directory) },
+        })
+    }
+}
+
+impl Operation for Ping {
+    fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+impl Operation for InspectHost {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Inspection> {
+        let host = step.host;
+        thread::scope(|scope| {
+            let containers = scope.spawn(|| docker::containers(host, None));
+            let volumes = scope.spawn(|| docker::volumes(host));
+            let networks = scope.spawn(|| docker::networks(host));
+
+            Ok(Inspection {
+                system: inspect_system(host)?,
+                containers: join(containers)?,
+                volumes: join(volumes)?,
+                networks: join(networks)?,
+            })
+        })
+    }
+}
+
+impl Operation for FindAccounts {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Namesakes> {
+        Ok(Namesakes {
+            users: find_ids(step.host, "passwd", self.users)?,
+            groups: find_ids(step.host, "group", self.groups)?,
+        })
+    }
+}
+
+impl Operation for StoreForeground {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<StoredForeground> {
+        let mut file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
+        file.write_all(&serde_json::to_vec(&self.command)?)?;
+
+        let stored = StoredForeground {
+            binary: step.host.login.binary.display().to_string(),
+            file: file.path().display().to_string(),
+        };
+        step.host.login.keep(file.into_temp_path());
+        Ok(stored)
+    }
+}
+
+fn inspect_system(host: &Host) -> anyhow::Result<System> {
+    let text = |command: &mut Command| -> anyhow::Result<String> {
+        Ok(String::from_utf8_lossy(&host.run(command)?).trim().into())
+    };
+    let info_format = "{{.SecurityOptions}}\n{{.DockerRootDir}}";
+
+    thread::scope(|scope| {
+        let compose_version = scope.spawn(|| text(host.compose("/").args(["version", "--short"])));
+        let info = scope.spawn(|| text(host.docker().args(["info", "--format", info_format])));
+        let architecture =
+            scope.spawn(|| text(host.docker().args(["version", "--format", "{{.Server.Arch}}"])));
+
+        let login = Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() };
+        let login_name = match find_entry(host, "passwd", &login.uid.to_string())? {
+            Some(entry) => entry.name,
+            None => login.uid.to_string(),
+        };
+        let users = users(host)?;
+
+        let info = join(info)?;
+        let (security, docker_root) =
+            info.split_once('\n').context("cannot parse Docker's output")?;
+        // Docker names its directory after the mapping.
+        let user_mapping =
+            docker_root.rsplit('/').next().filter(|_| security.contains("name=userns"));
+
+        Ok(System {
+            compose_version: join(compose_version)
+                .context("cannot run Compose; install its plugin")?,
+            docker_root: docker_root.into(),
+            user_mapping: user_mapping.map(Into::into),
+            architecture: join(architecture)?,
+            login_name,
+            login,
+            users,
+            addresses: parse_addresses(&read_proc("net/fib_trie")?, &read_proc("net/if_inet6")?),
+            binds_any_ipv4: read_proc("sys/net/ipv4/ip_nonlocal_bind")?.trim() == "1",
+            binds_any_ipv6: read_proc("sys/net/ipv6/ip_nonlocal_bind")?.trim() == "1",
+        })
+    })
+}
+
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
+}
+
+/// A user or a group. It comes from `getent`, because a static binary cannot load the modules for
+/// LDAP or SSSD.
+struct Entry {
+    name: String,
+    id: u32,
+    /// Empty for a group.
+    home: String,
+}
+
+impl Entry {
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<_> = line.trim_end().split(':').collect();
+        Some(Self {
+            name: fields[0].into(),
+            id: fields.get(2)?.parse().ok()?,
+            home: fields.get(5).copied().unwrap_or_default().into(),
+        })
+    }
+}
+
+fn find_entry(host: &Host, database: &str, key: &str) -> anyhow::Result<Option<Entry>> {
+    let output = host.output(Command::new("getent").args([database, key]))?;
+    if output.status.code() == Some(NO_SUCH_KEY) {
+        return Ok(None);
+    }
+
+    let line = String::from_utf8_lossy(&successful(output)?).into_owned();
+    Entry::parse(&line).map(Some).with_context(|| format!("cannot parse the account {key}"))
+}
+
+fn find_ids(
+    host: &Host,
+    database: &str,
+    names: BTreeSet<String>,
+) -> anyhow::Result<BTreeMap<String, u32>> {
+    let mut ids = BTreeMap::new();
+    for name in names {
+        if let Some(entry) = find_entry(host, database, &name)? {
+            ids.insert(name, entry.id);
+        }
+    }
+    Ok(ids)
+}
+
+/// Lists root and the ordinary users. A directory service may not list its users, so each directory
+/// in `/home` counts as one too.
+fn users(host: &Host) -> anyhow::Result<Vec<User>> {
+    let mut users = Vec::new();
+    let listing = host.run(Command::new("getent").arg("passwd"))?;
+    for entry in String::from_utf8_lossy(&listing).lines().filter_map(Entry::parse) {
+        if entry.id == 0 || ORDINARY_USERS.contains(&entry.id) {
+            users.push(User { name: entry.name, home: entry.home });
+        }
+    }
+
+    // Hardened hosts let only root list `/home`, and others have no such directory.
+    let homes = fs::read_dir("/home").into_iter().flatten().flatten().map(|entry| entry.path());
+    for home in homes.chain(env::var_os("HOME").map(Into::into)) {
+        if let Some(name) = home.file_name() {
+            users.push(User { name: name.display().to_string(), home: home.display().to_string() });
+        }
+    }
+
+    users.sort();
+    users.dedup();
+    Ok(users)
+}
+
+/// Reads a file in `/proc`. The files of IPv6 are missing if the kernel runs without it.
+fn read_proc(name: &str) -> anyhow::Result<String> {
+    match fs::read_to_string(Path::new("/proc").join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && name.contains('6') => {
+            Ok(String::new())
+        }
+        result => result.with_context(|| format!("cannot read /proc/{name}")),
+    }
+}
+
+/// Returns the host's addresses, from the kernel's tree of IPv4 routes and its list of IPv6 addresses.
+fn parse_addresses(ipv4_routes: &str, ipv6_addresses: &str) -> BTreeSet<IpAddr> {
+    let hexadecimal = ipv6_addresses.lines().filter_map(|line| line.split_whitespace().next());
+    let mut addresses: BTreeSet<IpAddr> = hexadecimal
+        .filter_map(|digits| u128::from_str_radix(digits, 16).ok())
+        .map(|bits| Ipv6Addr::from_bits(bits).into())
+        .collect_tree();
+
+    // A line with an address precedes the lines with its routes.
+    let mut leaf = None;
+    for line in ipv4_routes.lines().map(str::trim) {
+        if let Some(address) = line.strip_prefix("|-- ") {
+            leaf = address.parse::<IpAddr>().ok();
+        } else if line.starts_with("/32 host LOCAL") {
+            addresses.extend(leaf);
+        }
+    }
+    addresses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_local_routes_are_addresses() {
+        let routes = "  +-- 10.0.0.0/24 2 0 2
+             |-- 10.0.0.0
+                /24 link UNICAST
+             |-- 10.0.0.7
+                /32 link UNICAST
+                /32 host LOCAL
+             |-- 10.0.0.255
+                /32 link BROADCAST";
+        let ipv6 = "20010db8000000000000000000000007 02 40 00 80     eth0";
+
+        let addresses: Vec<_> =
+            parse_addresses(routes, ipv6).iter().map(IpAddr::to_string).collect();
+
+        assert_eq!(addresses, ["10.0.0.7", "2001:db8::7"]);
+    }
+}

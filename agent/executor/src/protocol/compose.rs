@@ -14,7 +14,7 @@ pub struct Invocation {
     pub files: Vec<String>,
 }
 
-/// Returns the output of `config --format json`.
+/// Returns the output of `config --format json`, or its YAML if Compose cannot print that.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct ReadConfiguration {
     pub invocation: Invocation,

@@ -67,7 +67,7 @@ pub struct System {
     pub binds_any_ipv6: bool,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct User {
     pub name: String,
     pub home: String,
@@ -101,4 +101,17 @@ pub enum ForegroundVerb {
     Exec,
     /// Ends with its input, or it would follow a quiet log for ever.
     Logs,
+}
+
+/// Keeps a command in a private file until the login ends, so that another login can run it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct StoreForeground {
+    pub command: Foreground,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct StoredForeground {
+    /// The path of the executor's binary.
+    pub binary: String,
+    pub file: String,
 }

@@ -89,13 +89,15 @@ pub(super) struct Site {
     pub(super) dockers: Vec<Docker>,
     pub(super) lab: Lab,
     project: &'static str,
+    /// The options of each host's Docker daemon.
+    daemon_options: Vec<Vec<String>>,
 }
 
 impl Site {
     pub(super) fn start(hosts: u8, project: &'static str) -> anyhow::Result<Self> {
         let (lab, dockers) = Docker::on_cluster(hosts)?;
         start_ssh(&lab, &dockers, project)?;
-        Ok(Self { dockers, lab, project })
+        Ok(Self { dockers, lab, project, daemon_options: vec![Vec::new(); hosts.into()] })
     }
 
     /// Starts one host for each of `stores`. All of them accept a registry on h1 without TLS.
@@ -104,13 +106,15 @@ impl Site {
         let registry = format!("--insecure-registry={}:5000", lab.host(1).address());
 
         let mut dockers = Vec::new();
+        let mut daemon_options = Vec::new();
         for (number, store) in (1..).zip(stores) {
             let feature =
                 format!("--feature=containerd-snapshotter={}", matches!(store, Store::Containerd));
             dockers.push(Docker::start_with(&lab, number, &[&registry, &feature])?);
+            daemon_options.push(vec![registry.clone(), feature]);
         }
         start_ssh(&lab, &dockers, project)?;
-        Ok(Self { dockers, lab, project })
+        Ok(Self { dockers, lab, project, daemon_options })
     }
 
     /// Returns the project's directory on `host`, as every host sees it.
@@ -142,14 +146,22 @@ impl Site {
         let ran = self.try_sh(1, &script)?;
 
         if kind == "power" && self.disturbed_step()?.is_some() {
-            self.lab.host(1).power_off()?;
-            self.lab.power_on(1)?;
-            self.lab.host(1).start_agent()?;
-            self.dockers[0].start_daemon(&[])?;
-            start_server(&self.lab, &self.dockers[0], self.project)?;
-            self.lab.wait_all_alive(TIMEOUT)?;
+            self.reboot(1)?;
         }
         Ok(ran)
+    }
+
+    /// Cuts the power of `host`, and starts it again.
+    pub(super) fn reboot(&self, host: usize) -> anyhow::Result<()> {
+        let docker = &self.dockers[host - 1];
+        let options: Vec<_> = self.daemon_options[host - 1].iter().map(String::as_str).collect();
+
+        docker.host().power_off()?;
+        self.lab.power_on(host.try_into()?)?;
+        docker.host().start_agent()?;
+        docker.start_daemon(&options)?;
+        start_server(&self.lab, docker, self.project)?;
+        self.lab.wait_all_alive(TIMEOUT)
     }
 
     /// Exempts the steps with these names from faults.

@@ -16,3 +16,4 @@ pub(crate) mod site;
 mod source_guide;
 mod store_guide;
 mod updates;
+mod upgrade;

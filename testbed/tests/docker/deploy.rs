@@ -1,5 +1,6 @@
 //! `weft compose deploy`, over real SSH and as a user who is not root.
 
+mod costs;
 mod data;
 mod edits;
 mod files;

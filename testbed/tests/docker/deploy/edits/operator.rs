@@ -121,12 +121,16 @@ impl Operator {
             self.correct_before_move(&options)?;
         }
 
+        // Clear the hook's lines, because an earlier restart has left one for the same container.
         let before = containers::deployed(&self.site)?;
+        let database = containers::find(&before, "db")?;
+        database.sh(&self.site, "rm -f /data/stopped")?;
+
         if self.random.random_ratio(2, 3) {
             self.interrupt(&options)?;
         }
         self.deploy(&options)?;
-        self.check_stop_hook(containers::find(&before, "db")?)?;
+        self.check_stop_hook(database)?;
         self.check()
     }
 

@@ -73,3 +73,25 @@ fn container(word: &str) -> ProjectContainer {
         mounts,
     }
 }
+
+/// Builds a tree from words such as `conf/`, `conf/a=text` and `link->target`. A prefix such as
+/// `600:` sets the mode, which is otherwise 644.
+pub(crate) fn from_words(words: &str) -> weft_executor::tree::Tree {
+    use weft_executor::{
+        paths::dotted,
+        tree::{Content, Entry, Tree},
+    };
+
+    let mut tree = Tree::new();
+    for word in words.split_whitespace() {
+        let (mode, word) = word.split_once(':').unwrap_or(("644", word));
+        let (path, content) = match (word.split_once('='), word.split_once("->")) {
+            (Some((path, text)), _) => (path, Content::File(text.into())),
+            (_, Some((path, target))) => (path, Content::Link(target.into())),
+            _ => (word, Content::Directory),
+        };
+        let mode = u32::from_str_radix(mode, 8).unwrap();
+        tree.insert(dotted(path), Entry { content, mode, ..Entry::default() });
+    }
+    tree
+}

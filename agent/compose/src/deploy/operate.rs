@@ -10,11 +10,18 @@ pub(crate) mod logs;
 pub(crate) mod ps;
 pub(crate) mod restart;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use weft_api::{client::Client, types::NodeStatus};
+use weft_executor::{
+    Connection,
+    protocol::{
+        data::{Content, ProbePaths},
+        system::Foreground,
+    },
+};
 use weft_model::{CollectTree as _, NodeId};
 use weft_remote::{Attached, Disconnected, Input, Shell};
 use weft_terminal::{
@@ -23,14 +30,14 @@ use weft_terminal::{
 };
 
 use super::{
-    choices, connection,
-    fleet::{Access, Fleet},
-    host::Host,
+    connections::{Access, Connections},
+    facts::{fleet::Fleet, host::Host, records::Slot},
     logins::Logins,
-    planner::Content,
-    records::Slot,
-    rollout::drain,
-    workspace::Workspace,
+    observe::{
+        hosts::{connect, connect_here},
+        workspace,
+    },
+    plan::guards,
 };
 use crate::{
     place::{installation, layout::Layout, placement::Earlier},
@@ -43,6 +50,9 @@ use crate::{
         record::Nodes,
     },
 };
+
+/// The time for which a command waits for a lock, or for a container to work again.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The options that select a project and reach its hosts.
 #[derive(Args, Debug)]
@@ -121,58 +131,55 @@ impl<'a> Installation<'a> {
         self.state.hosts[0].id == host
     }
 
-    /// Starts a function of `user.sh` on `host`, without a lock.
+    /// Returns a shell on `host`.
+    fn shell(&self, host: &hosts::Host) -> anyhow::Result<Shell> {
+        if self.is_here(host.id) {
+            Ok(Shell::local())
+        } else {
+            self.logins.shell(host, &self.nodes)
+        }
+    }
+
+    /// Starts a Compose command on `host`, without a lock.
     fn attach(
         &self,
         host: &hosts::Host,
-        call: &[String],
+        command: &Foreground,
         input: Input,
     ) -> anyhow::Result<Attached> {
-        let shell = if self.is_here(host.id) {
-            Shell::local()
-        } else {
-            self.logins.shell(host, &self.nodes)?
-        };
-        connection::attach(shell, host.id, call, input)
+        weft_executor::attach(self.shell(host)?, host.id, command, input)
     }
 
     /// Takes the deployment lock of this host and of those with the selected services. Fails during
     /// an unfinished move.
-    async fn lock<'w>(
-        &'w self,
-        agent: &Client,
-        workspace: &'w Workspace,
-    ) -> anyhow::Result<Fleet<'w>> {
+    fn lock(&self) -> anyhow::Result<(Fleet, Connections)> {
         interrupt::watch();
-        weft_vxlan::limits::raise();
+        let files = Files::for_writing(&self.program, None)?;
+        let workspace = workspace::read(&self.program, &files, &self.project)?;
         let access = Access {
             logins: self.logins,
             nodes: self.nodes.clone(),
-            members: &self.state.hosts,
-            is_dry_run: false,
+            project: self.project.name.clone(),
         };
-        let mut fleet = Fleet::new(access, workspace)?;
-        fleet.connect(&installation::ids(self.hosts()))?;
+
+        let members = &self.state.hosts;
+        let mut connections = Connections::default();
+        let mut fleet = connect_here(&access, members, workspace, &mut connections)?;
+        connect(&access, members, &installation::ids(self.hosts()), &mut fleet, &mut connections)?;
 
         for host in fleet.hosts.values() {
             ensure!(
-                !self.has_unfinished_move(host)?,
+                !self.has_unfinished_move(host, connections.to(host.id))?,
                 "a move is unfinished on {}; finish it with `weft compose deploy`, or name the \
                  service's present host there with --place",
                 host.name
             );
         }
-        drain::undo_all(agent, &mut fleet).await;
-        Ok(fleet)
-    }
-
-    fn workspace(&self) -> anyhow::Result<Workspace> {
-        let files = Files::for_writing(&self.program, None)?;
-        Workspace::new(&self.program, &files, &self.project.name)
+        Ok((fleet, connections))
     }
 
     /// Returns whether a deployment has stopped before all services and data had reached their hosts.
-    fn has_unfinished_move(&self, host: &Host<'_>) -> anyhow::Result<bool> {
+    fn has_unfinished_move(&self, host: &Host, connection: &Connection) -> anyhow::Result<bool> {
         let Some(pending) = &host.deployment.pending else { return Ok(false) };
         let placed = self.earlier.record.as_ref().map(|record| &record.services);
         for (service, hosts) in &pending.requests {
@@ -185,8 +192,8 @@ impl<'a> Installation<'a> {
 
         // A record can name a copy that has since been attached, so look whether it exists.
         let parked = host.copies.values().filter_map(|copies| copies.path(Slot::Parked));
-        let paths: Vec<_> = parked.map(String::as_str).collect();
-        let probes = host.connection.probe(&host.directory, &paths)?;
+        let paths: Vec<_> = parked.cloned().collect();
+        let probes = connection.call(ProbePaths { directory: host.directory.clone(), paths })?;
         Ok(host.deployment.left_bridge
             || probes.iter().any(|probe| probe.content != Content::Missing))
     }
@@ -217,16 +224,16 @@ impl<'a> Installation<'a> {
 struct Failures(Vec<String>);
 
 impl Failures {
-    fn of_unreachable(fleet: &Fleet<'_>) -> Self {
+    fn of_unreachable(fleet: &Fleet) -> Self {
         let names = fleet.sorted_names(&fleet.unreachable);
-        Self(names.iter().map(|name| choices::unreachable(name)).collect())
+        Self(names.iter().map(|name| guards::unreachable(name)).collect())
     }
 
     /// Returns the value of a step on `host`, or else remembers its error.
     fn note<T>(&mut self, host: &str, result: anyhow::Result<T>) -> Option<T> {
         match result {
             Ok(value) => return Some(value),
-            Err(error) if error.is::<Disconnected>() => self.0.push(choices::unreachable(host)),
+            Err(error) if error.is::<Disconnected>() => self.0.push(guards::unreachable(host)),
             Err(error) => self.0.push(format!("failed on {host}: {error:#}")),
         }
         None

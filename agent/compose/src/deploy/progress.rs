@@ -2,37 +2,30 @@
 
 use std::{
     io::{self, Write as _},
+    sync::mpsc::{self, RecvTimeoutError, Sender},
+    thread,
     time::{Duration, Instant},
 };
 
-use anyhow::Context as _;
 use weft_terminal::escape;
 
-use super::host::Host;
+use super::plan::size::size;
 
+/// The time for which an observation prints nothing.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs one step on a host. `activity` reads like "stopping db".
-pub(super) fn step<'a, T>(
-    host: &mut Host<'a>,
-    activity: &str,
-    run: impl FnOnce(&mut Host<'a>) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    report(&host.name, activity);
-    run(host).with_context(|| failed(&host.name, activity))
-}
-
-pub(super) fn report(host: &str, text: &str) {
+pub(crate) fn report(host: &str, text: &str) {
     // Ignore write errors: a closed terminal must not interrupt a move.
     let _ = writeln!(io::stderr(), "{host}: {}", escape::line(text));
 }
 
-pub(super) fn failed(host: &str, activity: &str) -> String {
+pub(crate) fn failed(host: &str, activity: &str) -> String {
     format!("failed on {host} while {activity}")
 }
 
 /// Returns a function that reports the bytes of a copy from time to time.
-pub(super) fn meter(host: String, total_bytes: u64) -> impl FnMut(u64) {
+pub(crate) fn meter(host: String, total_bytes: u64) -> impl FnMut(u64) {
     let mut reported_at = Instant::now();
     move |bytes| {
         if reported_at.elapsed() >= REPORT_INTERVAL {
@@ -45,10 +38,34 @@ pub(super) fn meter(host: String, total_bytes: u64) -> impl FnMut(u64) {
     }
 }
 
-pub(super) fn size(bytes: u64) -> String {
-    match bytes {
-        ..1_000_000 => format!("{} kB", bytes.div_ceil(1000)),
-        1_000_000..1_000_000_000 => format!("{} MB", bytes / 1_000_000),
-        _ => format!("{:.1} GB", bytes as f64 / 1e9),
+/// Reports the activities of a command's observation, once that has lasted long enough to notice.
+pub(crate) struct Activities(Sender<String>);
+
+impl Activities {
+    pub(crate) fn start() -> Self {
+        let (sender, activities) = mpsc::channel::<String>();
+        thread::spawn(move || {
+            let quiet_until = Instant::now() + QUIET_PERIOD;
+            let mut latest = None;
+            loop {
+                match activities.recv_timeout(quiet_until.saturating_duration_since(Instant::now()))
+                {
+                    Ok(activity) => latest = Some(activity),
+                    Err(RecvTimeoutError::Timeout) => break,
+                    Err(RecvTimeoutError::Disconnected) => return,
+                }
+            }
+
+            for activity in latest.into_iter().chain(activities) {
+                report("planning", &activity);
+            }
+        });
+        Self(sender)
+    }
+
+    /// `activity` reads like "comparing the files".
+    pub(crate) fn begin(&self, activity: impl Into<String>) {
+        // The thread receives for as long as the sender exists.
+        let _ = self.0.send(activity.into());
     }
 }

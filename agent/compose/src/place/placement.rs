@@ -11,6 +11,7 @@ mod dormant;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize};
 use weft_model::{CollectTree as _, NodeId};
 use weft_terminal::output::join_with_and;
 
@@ -28,7 +29,7 @@ use crate::read::{
 };
 
 /// The placements that an earlier run recorded in the generated files.
-#[derive(Default)]
+#[derive(Default, Deserialize, Serialize)]
 pub(crate) struct Earlier {
     /// The name of the project's first file.
     pub(crate) file: String,

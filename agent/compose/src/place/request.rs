@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, str::FromStr};
 
 use anyhow::{bail, ensure};
+use serde::{Deserialize, Serialize};
 use weft_model::NodeId;
 use weft_terminal::output::join_with_and;
 
@@ -12,7 +13,7 @@ use crate::read::{hosts::Host, record::Nodes};
 /// The shortest prefix that selects a node by its ID. Tables show this many characters.
 const MIN_ID_PREFIX: usize = 12;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Request {
     pub(crate) service: String,
     hosts: Vec<String>,

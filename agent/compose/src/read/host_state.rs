@@ -1,5 +1,7 @@
 //! Reads the state of the host and the cluster in which a project would start.
 
+mod inspections;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
@@ -7,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, ensure};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_api::{
     client::Client,
@@ -14,7 +17,7 @@ use weft_api::{
 };
 use weft_host::container::{
     docker_config::DockerConfig,
-    engine::{ContainerInspect, Needs},
+    engine::ContainerInspect,
     labels::BINDING_OPTION,
     naming::{PROJECT, SERVICE},
     volumes::{has_content, is_local_directory, is_on_shared_storage},
@@ -33,7 +36,8 @@ use super::{
 /// The name of this host if the agent does not respond.
 const THIS_HOST: &str = "this host";
 
-#[derive(Default)]
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
 pub(crate) struct HostState {
     /// The driver of each of Docker's networks, by name. `None` if Docker does not respond.
     pub(crate) drivers: Option<BTreeMap<String, String>>,
@@ -43,6 +47,7 @@ pub(crate) struct HostState {
     /// Docker's inspections of the project's networks, by name.
     pub(crate) docker_networks: BTreeMap<String, Value>,
     /// Docker's inspections of the project's containers.
+    #[serde(with = "inspections")]
     pub(crate) containers: Vec<ContainerInspect>,
     /// The configuration of each service's image, if this host has it.
     pub(crate) images: BTreeMap<String, Value>,
@@ -263,8 +268,8 @@ impl HostState {
         for id in docker.run(&["ps", "-aq", "--filter", &filter])?.lines() {
             // Skip a container that has been removed since the listing.
             let Some(inspection) = docker.inspect("container", id)? else { continue };
-            let needs = Needs::valid(&["Id", "Config.Labels", "Mounts"]);
-            self.containers.push(ContainerInspect::decode(inspection, needs)?);
+
+            self.containers.push(ContainerInspect::decode(inspection, inspections::NEEDS)?);
         }
 
         for name in project.service_names() {

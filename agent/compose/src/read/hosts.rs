@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use weft_api::{
     client::Client,
@@ -16,6 +17,7 @@ use weft_terminal::output::join_with_and;
 
 use super::project::Project;
 
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Host {
     pub(crate) id: NodeId,
     pub(crate) name: String,
@@ -26,7 +28,7 @@ pub(crate) struct Host {
 }
 
 /// A host's ability to follow a placement.
-#[derive(Clone, Copy, Eq, PartialEq)]
+#[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) enum Readiness {
     Ready,
     Unreachable,

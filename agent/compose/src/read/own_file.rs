@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use weft_host::text_file;
 
@@ -16,7 +17,7 @@ use super::record::Record;
 /// The start of the names of weft's temporary files in a project's directory.
 pub(crate) const DRAFT_PREFIX: &str = weft_storage::file::DRAFT_PREFIX;
 
-#[derive(Clone, Copy, Eq, PartialEq)]
+#[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) enum Kind {
     /// `compose.weft.yaml`, which releases up to 0.8.0 wrote. It is only read.
     Profiles,
@@ -67,6 +68,7 @@ impl Kind {
 }
 
 /// A file that weft has written, or may write.
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct OwnFile {
     kind: Kind,
     pub(crate) path: PathBuf,

@@ -1,15 +1,16 @@
 //! One result of `weft compose check`.
 
-use serde::Serialize;
+use std::borrow::Cow;
 
 use crate::read::record::Record;
+use serde::{Deserialize, Serialize};
 
 /// A way in which a project behaves differently on weft or on several hosts, with its remedy.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Advice {
     pub(crate) severity: Level,
     /// The kind of difference. Scripts can match on it.
-    pub(crate) id: &'static str,
+    pub(crate) id: Cow<'static, str>,
     pub(crate) services: Vec<String>,
     pub(crate) problem: String,
     pub(crate) remedy: String,
@@ -19,8 +20,9 @@ pub(crate) struct Advice {
 
 /// The situations in which a deployment's plan shows a piece of advice. `weft compose check` and the
 /// JSON output always have it.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Deserialize, Default, Eq, PartialEq, Serialize)]
 pub(crate) enum Relevance {
+    #[default]
     Always,
     /// Always, and the services cannot reach each other.
     Disconnected,
@@ -39,7 +41,14 @@ impl Advice {
     ) -> Self {
         let services = services.iter().map(ToString::to_string).collect();
         let relevance = Relevance::Always;
-        Self { severity: Level::Problem, id, services, problem, remedy: remedy.into(), relevance }
+        Self {
+            severity: Level::Problem,
+            id: id.into(),
+            services,
+            problem,
+            remedy: remedy.into(),
+            relevance,
+        }
     }
 
     pub(crate) fn note(
@@ -71,7 +80,7 @@ impl Advice {
     }
 }
 
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Level {
     /// The application can fail or lose data.

@@ -365,7 +365,7 @@ mod tests {
         assert_eq!(summary(&review("bridge", true)), [""; 0]);
         assert_eq!(summary(&review("macvlan", false)), ["note network-not-weft web"]);
         let advice = review("bridge", false);
-        let ids: Vec<_> = advice.iter().map(|item| item.id).collect();
+        let ids: Vec<_> = advice.iter().map(|item| &*item.id).collect();
         assert_eq!(ids, ["network-not-weft", "fixed-address", "unsupported"]);
         assert!(advice[0].remedy.contains("--subnet 10.9.0.0/24"), "{advice:?}");
     }

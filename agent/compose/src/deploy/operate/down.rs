@@ -6,14 +6,23 @@ use anyhow::ensure;
 use clap::Args;
 use serde_json::json;
 use weft_api::client::Client;
+use weft_executor::protocol::compose::ServiceVerb;
 use weft_terminal::{
     interrupt,
     output::{Output, join_with_and},
 };
 
-use super::{Failures, Installation, Target};
+use super::{Failures, Installation, TIMEOUT, Target};
 use crate::{
-    deploy::{attachment, container::Container, host::Host, progress::step},
+    deploy::{
+        apply::{
+            attachment,
+            rollout::drain,
+            session::{LiveHost, Session, step},
+        },
+        connections::wait_for_locks,
+        facts::container::Container,
+    },
     read::project::Project,
 };
 
@@ -42,9 +51,14 @@ impl Down {
             "weft deletes no data; omit --volumes, and then run `docker compose down --volumes` on \
              each host whose data you no longer need"
         );
+        wait_for_locks(TIMEOUT, async || self.attempt(agent, out).await).await
+    }
+
+    async fn attempt(&self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let installation = Installation::load(agent, &self.target, &self.services).await?;
-        let workspace = installation.workspace()?;
-        let mut fleet = installation.lock(agent, &workspace).await?;
+        let (fleet, connections) = installation.lock()?;
+        let mut session = Session::new(&fleet, &connections);
+        drain::undo_all(agent, &mut session).await;
         let mut failures = Failures::of_unreachable(&fleet);
 
         // A sidecar cannot outlive its owner.
@@ -57,10 +71,10 @@ impl Down {
 
         let mut existing = BTreeSet::new();
         existing.extend(
-            fleet.hosts.values().flat_map(|host| &host.services_where(|_| true) & &services),
+            session.hosts.values().flat_map(|host| &host.services_where(|_| true) & &services),
         );
 
-        let mut hosts: Vec<_> = fleet.hosts.values_mut().collect();
+        let mut hosts: Vec<_> = session.hosts.values_mut().collect();
         for layer in layers(project, services.clone()) {
             hosts
                 .retain_mut(|host| failures.note(&host.name.clone(), stop(host, &layer)).is_some());
@@ -82,7 +96,7 @@ impl Down {
     fn remove(
         &self,
         installation: &Installation<'_>,
-        host: &mut Host<'_>,
+        host: &mut LiveHost<'_>,
         services: &BTreeSet<String>,
     ) -> anyhow::Result<()> {
         // Docker forgets an anonymous volume with its container, and the next deployment needs it.
@@ -92,7 +106,7 @@ impl Down {
 
         if self.services.is_empty() {
             step(host, "removing the containers and networks", |host| {
-                host.compose_by_name(&["--progress", "quiet", "down"])
+                host.call(weft_executor::protocol::compose::Down)
             })?;
         } else {
             host.remove(&|container| services.contains(container.service()))?;
@@ -118,13 +132,13 @@ fn layers(project: &Project, mut services: BTreeSet<String>) -> Vec<BTreeSet<Str
     layers
 }
 
-fn stop(host: &mut Host<'_>, services: &BTreeSet<String>) -> anyhow::Result<()> {
+fn stop(host: &mut LiveHost<'_>, services: &BTreeSet<String>) -> anyhow::Result<()> {
     let running: Vec<_> =
         (&host.services_where(Container::is_running) & services).into_iter().collect();
     if running.is_empty() {
         return Ok(());
     }
     step(host, &format!("stopping {}", join_with_and(&running)), |host| {
-        host.compose_existing(&["stop"], &running)
+        host.control_services(ServiceVerb::Stop, running.clone())
     })
 }

@@ -1,18 +1,16 @@
 //! `weft compose exec`.
 
-use std::{
-    io::{self, IsTerminal as _, Read as _},
-    os::unix::process::CommandExt as _,
-};
+use std::io::{self, IsTerminal as _, Read as _};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{bail, ensure};
 use clap::Args;
 use weft_api::client::Client;
+use weft_executor::protocol::system::{Foreground, ForegroundVerb};
 use weft_remote::{Attached, Exited, Input};
 use weft_terminal::output::Output;
 
 use super::{Failures, Installation, Target};
-use crate::{deploy::connection, read::hosts::Host};
+use crate::read::hosts::Host;
 
 /// The options of `docker compose exec` whose value is the next word.
 const OPTIONS_WITH_VALUE: [&str; 7] = ["--env", "--index", "--user", "--workdir", "-e", "-u", "-w"];
@@ -50,17 +48,21 @@ impl Exec {
         let has_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         let input = if has_terminal && !declines_terminal { Input::Terminal } else { Input::Own };
 
-        let mut call = vec!["by_name".into(), installation.project.name.clone(), "exec".into()];
+        let mut arguments = Vec::new();
         if input == Input::Own {
-            call.push("-T".into());
+            arguments.push("-T".into());
         }
-        call.extend(self.words.iter().cloned());
+        arguments.extend(self.words.iter().map(Into::into));
+        let call = Foreground {
+            project: installation.project.name.clone(),
+            verb: ForegroundVerb::Exec,
+            arguments,
+        };
 
         let mut failures = Failures::default();
         for host in self.candidates(&installation, service)? {
             if installation.is_here(host.id) {
-                let error = connection::local_command(host.id, &call).exec();
-                return Err(error).context("cannot run sh");
+                match weft_executor::run_here(&call)? {}
             }
             if let Some(command) =
                 failures.note(&host.name, installation.attach(host, &call, input))

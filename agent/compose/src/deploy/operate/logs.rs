@@ -10,6 +10,7 @@ use std::{
 use clap::Args;
 use serde_json::json;
 use weft_api::client::Client;
+use weft_executor::protocol::system::{Foreground, ForegroundVerb};
 use weft_remote::Input;
 use weft_terminal::output::{Format, Output};
 
@@ -48,11 +49,16 @@ struct Line {
 impl Logs {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let installation = Installation::load(agent, &self.target, &self.services).await?;
-        let mut call = vec!["logs".into(), installation.project.name.clone()];
+        let mut arguments = Vec::new();
         if self.follow {
-            call.push("--follow".into());
+            arguments.push("--follow".into());
         }
-        call.extend(self.options.iter().chain(&self.services).cloned());
+        arguments.extend(self.options.iter().chain(&self.services).map(Into::into));
+        let call = Foreground {
+            project: installation.project.name.clone(),
+            verb: ForegroundVerb::Logs,
+            arguments,
+        };
 
         let mut failures = Failures::default();
         let mut commands = Vec::new();

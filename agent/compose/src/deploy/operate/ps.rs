@@ -5,16 +5,15 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde::Serialize;
 use weft_api::client::Client;
-use weft_remote::Input;
+use weft_executor::protocol::docker::ListContainers;
 use weft_terminal::{duration, output::Output};
 
 use super::{Failures, Installation, Target};
 use crate::{
     deploy::{
-        backends::Backends,
-        container::Container,
-        health::State,
-        host::{parse_poll, poll_call},
+        facts::container::Container,
+        observe::read_traffic,
+        plan::{backends::Backends, health::State},
     },
     read::hosts::Host,
 };
@@ -50,7 +49,7 @@ struct Row {
 impl Ps {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let installation = Installation::load(agent, &self.target, &self.services).await?;
-        let backends = Backends::read(agent, &installation.project).await;
+        let backends = Backends::new(&installation.project, read_traffic(agent).await?);
 
         let mut failures = Failures::default();
         let mut rows = Vec::new();
@@ -85,8 +84,11 @@ impl Ps {
 
 fn list(installation: &Installation<'_>, host: &Host) -> anyhow::Result<Vec<Container>> {
     let project = &installation.project.name;
-    let output = installation.attach(host, &poll_call(project), Input::Pipe)?.output()?;
-    parse_poll(&output, project)
+    let connection = weft_executor::connect(installation.shell(host)?, host.id, project)?;
+    let mut containers =
+        Container::parse_all(connection.call(ListContainers { project: Some(project.clone()) })?)?;
+    containers.retain(|container| container.belongs_to(project));
+    Ok(containers)
 }
 
 impl Row {

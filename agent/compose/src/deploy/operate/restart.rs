@@ -1,7 +1,5 @@
 //! `weft compose restart`.
 
-use std::time::Duration;
-
 use anyhow::bail;
 use clap::Args;
 use serde_json::json;
@@ -11,22 +9,24 @@ use weft_terminal::{
     output::{Output, join_with_and},
 };
 
-use super::{Failures, Installation, Target};
+use super::{Failures, Installation, TIMEOUT, Target};
 use crate::deploy::{
-    backends::Backends,
-    baseline::Baseline,
-    container::Container,
-    fleet::Fleet,
-    inventory::is_storage,
-    rollout::{
-        Followers, Rollout, Settings, services_where,
-        unit::{Role, Task, Unit},
+    apply::{
+        failure,
+        rollout::{Rollout, Settings, drain},
+        session::Session,
     },
-    summary,
+    connections::wait_for_locks,
+    facts::{container::Container, fleet::Fleet},
+    observe::read_traffic,
+    plan::{
+        backends::Backends,
+        baseline::Baseline,
+        data::inventory::is_storage,
+        followers::{self, Dependents},
+        unit::{Reason, Role, Task, Unit, services_where},
+    },
 };
-
-/// The time for a container to work again.
-const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Restart a project's containers, one replica at a time
 ///
@@ -45,17 +45,22 @@ pub(crate) struct Restart {
 
 impl Restart {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        wait_for_locks(TIMEOUT, async || self.attempt(agent, out).await).await
+    }
+
+    async fn attempt(&self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let mut installation = Installation::load(agent, &self.target, &self.services).await?;
         let named = installation.services.clone();
         installation.add_followers();
 
-        let workspace = installation.workspace()?;
-        let mut fleet = installation.lock(agent, &workspace).await?;
+        let (fleet, connections) = installation.lock()?;
+        let mut session = Session::new(&fleet, &connections);
+        drain::undo_all(agent, &mut session).await;
         let failures = Failures::of_unreachable(&fleet);
         let project = &installation.project;
-        let baseline = Baseline::new(&fleet, &Backends::read(agent, project).await);
+        let baseline = Baseline::new(&fleet, &Backends::new(project, read_traffic(agent).await?));
 
-        let units = self.units(&installation, &fleet, |service| named.contains(service));
+        let mut units = self.units(&installation, &fleet, |service| named.contains(service));
         let restarting = services_where(&units, Unit::is_pending);
         let mut missing = self.services.clone();
         missing.retain(|name| !restarting.contains(name.as_str()));
@@ -65,13 +70,12 @@ impl Restart {
             bail!("no host has a container of {subject}; run `weft compose deploy` to start it");
         }
 
-        let followers = Followers::Restart;
-        let settings =
-            Settings { agent, project, baseline: &baseline, timeout: TIMEOUT, followers };
-        let mut rollout = Rollout::new(&mut fleet, settings, units);
-        if let Err(error) = rollout.run().await {
+        followers::add(project, &mut units, Dependents::Restart);
+        let settings = Settings { agent, project, baseline: &baseline, timeout: TIMEOUT };
+        let mut rollout = Rollout::new(&mut session, settings, units);
+        if let Err(error) = rollout.run(&mut |_, _| Ok(())).await {
             let _shield = Shield::new();
-            summary::report_running(&fleet, &Backends::read(agent, project).await, &baseline);
+            failure::report_running(&mut session, agent, project, &baseline).await;
             failures.warn();
             return Err(error);
         }
@@ -88,7 +92,7 @@ impl Restart {
     fn units(
         &self,
         installation: &Installation<'_>,
-        fleet: &Fleet<'_>,
+        fleet: &Fleet,
         is_named: impl Fn(&str) -> bool,
     ) -> Vec<Unit> {
         let mut units = Vec::new();
@@ -105,17 +109,18 @@ impl Restart {
                 let is_orphan = service.is_none() && self.services.is_empty();
 
                 let mut unit = Unit::new(id, &name, Role::Unaffected, None);
+                unit.status.is_running = running.contains(&name);
                 unit.is_replaced = host.deployment.replaced.contains(&name);
                 unit.has_data =
                     service.is_some_and(|service| service.writable_mounts().any(is_storage));
                 if is_named(&name) && !is_orphan && (may_start || running.contains(&name)) {
-                    unit.require(Task::Restart);
+                    unit.require(Task::Restart, Reason::Requested);
                 }
 
-                // Compose would restart a host's replicas together.
+                // Compose would restart a host's replicas together, but only Compose runs their hooks.
                 let containers: Vec<_> =
                     host.own_containers().filter(|container| unit.includes(container)).collect();
-                if containers.len() == 1 {
+                if containers.len() == 1 || fleet.workspace.hooked_services.contains(&name) {
                     units.push(unit);
                     continue;
                 }

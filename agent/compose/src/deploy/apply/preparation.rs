@@ -1,0 +1,203 @@
+//! Brings the images to their hosts, and checks each host's configuration, before any service stops.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use weft_executor::protocol::{
+    data::RemovePlaceholder,
+    docker::{CreateNetwork, CreateVolume},
+    files::{FileText, RemoveFiles, WriteFiles},
+    images::{InspectImages, RemoveDrafts},
+};
+
+use super::{
+    configuration, images,
+    session::{LiveHost, Session, step},
+    staging::Staging,
+};
+use crate::{
+    deploy::{
+        facts::{
+            Facts,
+            records::Item,
+            views::mounted_path,
+            workspace::{NEXT_OVERRIDE, NEXT_SELECTION},
+        },
+        plan::{
+            data::{planner::Action, survey::Surveyed},
+            deployment::Deployment,
+            externals::{self, Creation},
+            overrides::Phase,
+            release::Release,
+            staging::Installation,
+        },
+        progress::failed,
+    },
+    read::project::Project,
+};
+
+/// Returns the parts of the release that the hosts get during the rollout. Unless the release is
+/// staged, they have everything by then.
+pub(super) fn prepare<'a>(
+    deployment: &'a Deployment<'a>,
+    session: &mut Session<'_>,
+) -> anyhow::Result<Staging<'a>> {
+    let release = &deployment.release;
+    let mut staging = Staging::new(deployment);
+    prepare_local_directory(release, session.host_mut(session.fleet.here))?;
+    session.on_each(|host| {
+        release.data.former_items.iter().try_for_each(|item| forget_data(host, item))?;
+        create_externals(release, host)
+    })?;
+
+    for supply in &release.images.supplies {
+        staging.add_images(images::deliver(supply, &release.facts.recipes, session)?);
+    }
+
+    match deployment.installation {
+        Installation::Staged => staging.check_unchanged_inputs(session)?,
+        Installation::First => install_first(deployment, &staging, session)?,
+    }
+    Ok(staging)
+}
+
+/// Removes the temporary files and tags. Ignores errors, because plain Compose commands use neither.
+pub(super) fn clean_up(deployment: &Deployment<'_>, session: &mut Session<'_>) {
+    let has_images =
+        deployment.release.images.supplies.iter().any(|supply| !supply.receivers.is_empty());
+    let _ = session.on_each(|host| {
+        if deployment.installation == Installation::First {
+            host.call(RemoveFiles {
+                paths: vec![host.path(NEXT_OVERRIDE), host.path(NEXT_SELECTION)],
+            })?;
+        }
+        if has_images {
+            host.call(RemoveDrafts)?;
+        }
+        Ok(())
+    });
+}
+
+fn prepare_local_directory(release: &Release<'_>, here: &mut LiveHost<'_>) -> anyhow::Result<()> {
+    let Facts { data, files, .. } = release.facts;
+    if !data.answers.is_empty() {
+        // Ignore errors, because a leftover answer does not apply to a later deployment.
+        let _ = here
+            .call(RemoveFiles { paths: data.answers.keys().map(|name| here.path(name)).collect() });
+    }
+    here.save_files(files.local_record.clone())
+        .with_context(|| failed(&here.name, "recording the files"))
+}
+
+/// Removes the record and the placeholder of a path that is no longer data.
+fn forget_data(host: &mut LiveHost<'_>, item: &Item) -> anyhow::Result<()> {
+    if let Item::ProjectPath(path) = item
+        && host.copies.remove(item).is_some()
+    {
+        host.call(RemovePlaceholder { place: host.path(path) })?;
+    }
+    host.save_copies()
+}
+
+fn create_externals(release: &Release<'_>, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
+    for creation in externals::creations(release.placement, &host.member) {
+        match creation {
+            Creation::Network { name, driver } => {
+                let activity = format!("creating the external network {name}");
+                step(host, &activity, |host| host.call(CreateNetwork { name, driver }))?;
+            }
+            Creation::Volume(name) => {
+                let activity = format!("creating the external volume {name}");
+                step(host, &activity, |host| {
+                    host.call(CreateVolume { name, ..CreateVolume::default() })
+                })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Gives every host the interim override, the files, the tags and a temporary copy of the new override.
+fn install_first(
+    deployment: &Deployment<'_>,
+    staging: &Staging<'_>,
+    session: &mut Session<'_>,
+) -> anyhow::Result<()> {
+    let release = &deployment.release;
+    let here = session.fleet.here;
+    let install_overrides = |host: &mut LiveHost<'_>| {
+        // Install the override before the files, or a plain `up` on a new host would start every
+        // service. This host needs no interim override if the project is not spread yet.
+        let is_needed = host.id != here || release.placement.earlier.record.is_some();
+        let interim = if is_needed {
+            host.install_override(deployment.overrides.texts(Phase::Present))
+        } else {
+            Ok(())
+        };
+        interim
+            .and_then(|()| write_next_override(deployment, host))
+            .with_context(|| failed(&host.name, "updating the override"))
+    };
+    install_overrides(session.host_mut(here))?;
+    session.on_others(install_overrides)?;
+    staging.install_rest(session)?;
+
+    session.on_each(|host| {
+        let project = configuration::check(release, host, NEXT_OVERRIDE)
+            .with_context(|| failed(&host.name, "checking the configuration"))?;
+        let mut arriving = release.data.items_with(host.id, Action::Accept);
+        arriving.try_for_each(|surveyed| check_mount(host, &project, surveyed, release))
+    })
+}
+
+/// Writes the final override under names that plain Compose commands do not load.
+fn write_next_override(deployment: &Deployment<'_>, host: &LiveHost<'_>) -> anyhow::Result<()> {
+    let texts = deployment.overrides.texts(Phase::Final);
+    let override_text = texts.override_file.replace(&host.workspace.selection_name, NEXT_SELECTION);
+    let files = vec![
+        FileText { path: host.path(NEXT_SELECTION), text: texts.selection.clone() },
+        FileText { path: host.path(NEXT_OVERRIDE), text: override_text },
+    ];
+    host.call(WriteFiles { files })
+}
+
+/// Fails unless a service on the host will mount the arriving item. The host's own `.env` or image
+/// can point the service to another volume or path.
+fn check_mount(
+    host: &LiveHost<'_>,
+    project: &Project,
+    surveyed: &Surveyed,
+    release: &Release<'_>,
+) -> anyhow::Result<()> {
+    let Surveyed { item, usage, places, .. } = surveyed;
+    let mut mounts = usage
+        .services
+        .iter()
+        .filter_map(|name| project.services.get(name))
+        .flat_map(|service| &service.volumes);
+
+    let is_mounted = match item {
+        Item::Volume(name) => {
+            mounts.any(|mount| project.volume_of(mount).is_some_and(|volume| volume.name == *name))
+        }
+        Item::ProjectPath(_) | Item::OutsidePath(_) => mounts
+            .filter_map(|mount| mounted_path(project, mount))
+            .any(|path| path.starts_with(&places[&host.id].path)),
+        Item::Anonymous { service, target, .. } => {
+            let references = vec![release.facts.views.of(host.id).project.image_of(service)];
+            let image = host.call(InspectImages { references })?.pop().flatten();
+            let in_image = image.iter().flat_map(|image| &image.volumes);
+            mounts
+                .map(|mount| &mount.target)
+                .chain(in_image)
+                .any(|path| Path::new(path) == Path::new(target))
+        }
+    };
+    ensure!(
+        is_mounted,
+        "{} would not mount {item} on {}; give it the same .env, image and paths as on its present host",
+        usage.first_service(),
+        host.name
+    );
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! Moves the traffic away from a replica before it stops.
+//!
+//! A drain ends with its container. If that container stays, the drain must be undone, so its host
+//! records it first. The next command then undoes a drain that a killed one has left behind.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::{self, Instant};
+use weft_api::{client::Client, types};
+use weft_model::{Chain, EndpointId, NodeId};
+use weft_shell::command;
+use weft_terminal::output;
+
+use crate::deploy::apply::session::{LiveHost, Session};
+
+/// Even an idle drain lasts this long, because clients keep DNS answers for 5 s.
+const MIN_DURATION: Duration = Duration::from_secs(6);
+/// Keep-alive connections would hold a drain for ever. With the time until the next poll, this
+/// makes 10 s.
+const MAX_DURATION: Duration = Duration::from_secs(9);
+/// The time for the end of a drain to reach this host.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(5);
+const UNDO_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct Drain {
+    host: NodeId,
+    /// The endpoints that the host's agent has drained.
+    endpoints: BTreeSet<EndpointId>,
+    began: Instant,
+}
+
+impl Drain {
+    /// Drains `endpoints`. If an agent refuses, the update continues without that drain.
+    pub(crate) async fn begin(
+        agent: &Client,
+        host: &mut LiveHost<'_>,
+        endpoints: BTreeSet<EndpointId>,
+    ) -> anyhow::Result<Self> {
+        host.update_deployment(|record| record.drained.extend(&endpoints))?;
+
+        let mut drained = BTreeSet::new();
+        for id in endpoints {
+            match agent.drain(Some(&host.id.to_string()), &request(id)).await {
+                Ok(_) => drop(drained.insert(id)),
+                Err(error) => output::warn(format_args!(
+                    "open connections on {} may fail without a drain: {}",
+                    host.name,
+                    Chain(&error)
+                )),
+            }
+        }
+        Ok(Self { host: host.id, endpoints: drained, began: Instant::now() })
+    }
+
+    pub(crate) async fn is_finished(&self, agent: &Client) -> bool {
+        let elapsed = self.began.elapsed();
+        if self.endpoints.is_empty() || elapsed >= MAX_DURATION {
+            return true;
+        }
+        if elapsed < MIN_DURATION {
+            return false;
+        }
+
+        let Ok(drains) = agent.drains(Some(&self.host.to_string())).await else { return false };
+        let mut own = drains.iter().filter(|drain| self.endpoints.contains(&drain.id));
+        own.all(|drain| drain.waits_for.is_empty() && drain.connections == 0)
+    }
+}
+
+/// Undoes the drains that the hosts have recorded. One that cannot be undone stays in the record.
+pub(crate) async fn undo_all(agent: &Client, session: &mut Session<'_>) {
+    for host in session.hosts.values_mut() {
+        let mut undone = BTreeSet::new();
+        for &id in &host.deployment.drained {
+            match agent.undo_drain(Some(&host.id.to_string()), &request(id)).await {
+                Err(error) if !error.is_missing() => output::warn(format_args!(
+                    "cannot end a drain ({}); run `{}`",
+                    Chain(&error),
+                    command!("weft drain {} --undo --node {}", id.to_string(), host.name)
+                )),
+                _ => drop(undone.insert(id)),
+            }
+        }
+
+        if !undone.is_empty() {
+            await_undo(agent, &undone).await;
+            // Ignore an error, because the next command can undo the same drains again.
+            let _ = host.update_deployment(|record| record.drained = &record.drained - &undone);
+        }
+    }
+}
+
+/// Waits until this host's agent no longer shows the drains, which hide the containers' checks.
+async fn await_undo(agent: &Client, undone: &BTreeSet<EndpointId>) {
+    let deadline = Instant::now() + UNDO_TIMEOUT;
+    while Instant::now() < deadline {
+        let endpoints = agent.endpoints().await.unwrap_or_default();
+        if !endpoints.iter().any(|endpoint| endpoint.draining && undone.contains(&endpoint.id)) {
+            return;
+        }
+        time::sleep(UNDO_POLL_INTERVAL).await;
+    }
+}
+
+fn request(endpoint: EndpointId) -> types::Drain {
+    types::Drain { target: endpoint.to_string(), network: None, to_stop: false }
+}

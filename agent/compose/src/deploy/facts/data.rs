@@ -1,0 +1,84 @@
+//! The facts about the services' data that do not belong to one host.
+//!
+//! An item is a volume or a path with data.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use serde::{Deserialize, Serialize};
+use weft_executor::protocol::system::User;
+
+use super::records::Item;
+use crate::read::record::Nodes;
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct DataFacts {
+    /// The writable paths that are not data.
+    pub(crate) project_files: Vec<ProjectFile>,
+    #[serde(with = "super::by_item")]
+    pub(crate) paths: BTreeMap<Item, DataPath>,
+    /// The Unix time in nanoseconds of each file by which the operator has chosen a copy, by name.
+    pub(crate) answers: BTreeMap<String, i64>,
+    /// The mounts whose source depends on the user who runs Compose.
+    pub(crate) user_mounts: Vec<UserMount>,
+}
+
+/// An item that is a path.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct DataPath {
+    /// The sets of hosts on which it is the same storage, such as one NFS export.
+    pub(crate) shared_by: Vec<Nodes>,
+    /// The new hosts that still have it as a project file, which is certainly older than the data.
+    pub(crate) hosts_with_original: Nodes,
+    /// The other hosts whose copies lack the operator's edits.
+    pub(crate) diverging_hosts: Nodes,
+    /// Another directory on this host in which the project has the path.
+    pub(crate) other_checkout: Option<String>,
+}
+
+/// A writable path that is deployed like the project's other files.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct ProjectFile {
+    pub(crate) item: Item,
+    pub(crate) path: PathBuf,
+    pub(crate) evidence: Evidence,
+    /// The checksums of the versions of each file that no service has written.
+    pub(crate) originals: Originals,
+}
+
+pub(crate) type Originals = BTreeMap<PathBuf, BTreeSet<String>>;
+
+/// The reason that a writable path is a project file.
+#[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum Evidence {
+    /// Git tracks it, and it is unchanged wherever its services have run.
+    Tracked,
+    /// It has the name of a configuration file. A service may have written this host's copy.
+    Name,
+}
+
+/// Stands for the user's name while Compose reads the project.
+pub(crate) const USER_MARK: &str = "weft-user-name";
+
+#[derive(Deserialize, Serialize)]
+pub(crate) struct UserMount {
+    pub(crate) service: String,
+    pub(crate) target: String,
+    /// The source for the user who runs this command.
+    pub(crate) source: String,
+    /// The part of the source after the home directory, or else the whole source. It can have
+    /// [`USER_MARK`].
+    pub(crate) pattern: String,
+    pub(crate) is_in_home: bool,
+}
+
+impl UserMount {
+    pub(crate) fn path_for(&self, user: &User) -> String {
+        let home = if self.is_in_home { user.home.trim_end_matches('/') } else { "" };
+        format!("{home}{}", self.pattern.replace(USER_MARK, &user.name))
+    }
+}

@@ -1,0 +1,189 @@
+//! Reads the project's directory and all of its hosts into [`Facts`].
+//!
+//! An unreachable host is a fact, and any other failed reading is an error. Only the marker that
+//! detects shared storage is written, and the temporary inputs of Compose's dry run.
+//!
+//! Later readings depend on earlier ones. This module asks the pure functions of
+//! [`plan`](super::plan) what to read next, and stops early if one of them already refuses.
+
+mod dry_run;
+pub(super) mod mounts;
+mod images;
+mod files;
+mod recipes;
+mod views;
+mod inputs;
+mod owners;
+mod data;
+mod user_mounts;
+pub(super) mod classes;
+mod configuration;
+mod origin;
+mod observer;
+pub(super) mod hosts;
+mod source;
+pub(super) mod workspace;
+
+use std::collections::BTreeSet;
+
+use time::{OffsetDateTime, macros::format_description};
+use weft_api::client::Client;
+use weft_executor::protocol::compose::ReadComposeUser;
+
+use self::observer::Observer;
+use super::{
+    connections::{Access, Connections},
+    facts::{
+        Facts, Options, Traffic, files::FileFacts, host::Readings, recipes::Recipes, records::Item,
+    },
+    logins::Logins,
+    plan::{
+        data::{DataPlan, survey},
+        guards, hazards,
+        overrides::Overrides,
+        placement,
+        release::Release,
+        scope::Scope,
+    },
+    progress::Activities,
+};
+use crate::read::{git::Git, program::Program};
+
+/// A command's request for the facts.
+pub(crate) struct Inquiry<'a> {
+    pub(crate) agent: &'a Client,
+    pub(crate) program: Program,
+    pub(crate) logins: &'a Logins,
+    pub(crate) options: Options,
+    /// The paths that an earlier attempt has found to be data.
+    pub(crate) written: &'a BTreeSet<Item>,
+}
+
+/// Returns the facts, and the logins that hold the hosts' locks.
+pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Connections)> {
+    let Inquiry { agent, mut program, logins, options, written } = inquiry;
+    let now = OffsetDateTime::now_utc();
+    let activities = Activities::start();
+
+    activities.begin("reading the project");
+    let files = source::find_files(&mut program)?;
+    let source = source::read(agent, &program, &files).await?;
+    Scope::new(&source.project, &options.services)?;
+    let workspace = workspace::read(&program, &files, &source.project)?;
+    let git = workspace::open_git(&workspace.directory);
+
+    let members = &source.state.hosts;
+    logins.check(members)?;
+    let access = Access { logins, nodes: agent.nodes().await?, project: workspace.project.clone() };
+    let mut connections = Connections::default();
+    let mut fleet = hosts::connect_here(&access, members, workspace, &mut connections)?;
+
+    let layout = source.layout();
+    let placement = placement::place(&layout, &source.earlier, &options, fleet.local())?;
+    let (review, with_settings) = source::review(agent, &program, &files, &placement).await?;
+
+    activities.begin("logging in to the hosts");
+    let involved = placement::involved_hosts(&placement, fleet.local());
+    hosts::connect(&access, members, &involved, &mut fleet, &mut connections)?;
+    guards::check_unreachable(&placement, &fleet)?;
+
+    activities.begin("locating the data");
+    let locator = data::Locator {
+        placement: &placement,
+        git: git.as_ref(),
+        written,
+        is_dry_run: options.is_dry_run,
+    };
+    let mut data = locator.locate(&mut fleet, &connections)?;
+    // If some data is not located yet, search the other hosts that may have it.
+    let holders = survey::possible_holders(&placement, &survey::survey(&placement, &fleet, &data)?);
+    if hosts::connect(&access, members, &holders, &mut fleet, &mut connections)? {
+        data = locator.locate(&mut fleet, &connections)?;
+    }
+    guards::check_placements(&placement, &fleet)?;
+    data.user_mounts = user_mounts::read(&source.project, &program)?;
+
+    activities.begin("reading each host's configuration");
+    let views = views::read(&with_settings, &Observer::new(&fleet, git.as_ref(), &connections))?;
+    let time = now.format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
+    let mut facts = Facts {
+        id: format!("{time}-{:04x}", rand::random::<u16>()),
+        observed: now.unix_timestamp_nanos().try_into()?,
+        options,
+        review,
+        traffic: read_traffic(agent).await?,
+        views,
+        data,
+        recipes: Recipes::default(),
+        files: FileFacts::default(),
+        fleet,
+        source,
+    };
+    observe_release(&mut facts, git.as_ref(), &connections, &activities)?;
+    Ok((facts, connections))
+}
+
+pub(crate) async fn read_traffic(agent: &Client) -> anyhow::Result<Traffic> {
+    let agent = agent.without_progress();
+    Ok(Traffic {
+        endpoints: agent.endpoints().await?,
+        services: agent.services_by_project(None).await?,
+    })
+}
+
+/// Adds the facts that depend on where the data is.
+fn observe_release(
+    facts: &mut Facts,
+    git: Option<&Git>,
+    connections: &Connections,
+    activities: &Activities,
+) -> anyhow::Result<()> {
+    let layout = facts.source.layout();
+    let placement =
+        placement::place(&layout, &facts.source.earlier, &facts.options, facts.fleet.local())?;
+    let data = DataPlan::new(&placement, &facts.fleet, &facts.data)?;
+    let observer = Observer::new(&facts.fleet, git, connections);
+
+    activities.begin("reading the sources of the images");
+    facts.recipes = recipes::read(facts, &placement, &data, &observer)?;
+
+    activities.begin("comparing the files");
+    facts.files = files::read(facts, &placement, &data, &observer)?;
+    facts.files.mounted = mounts::read_directory(facts, &placement, &data, git)?;
+    data::add_diverging_hosts(&mut facts.data, &data, &observer)?;
+
+    activities.begin("inspecting the images");
+    let readings =
+        connections.read_each(facts.fleet.hosts.values(), "the images", |host, connection| {
+            let compose_user = if facts.data.user_mounts.is_empty() {
+                None
+            } else {
+                Some(connection.call(ReadComposeUser)?)
+            };
+            Ok(Readings {
+                images: images::read(facts, host, connection)?,
+                compose_user,
+                ..host.readings.clone()
+            })
+        })?;
+    facts.fleet.set_readings(readings);
+
+    activities.begin("asking Compose what would change");
+    let release = Release::plan(facts, &placement)?;
+    let overrides = Overrides::new(&release);
+    let readings = connections.read_each(
+        facts.fleet.hosts.values(),
+        "the containers' state",
+        |host, connection| {
+            let mut readings = host.readings.clone();
+            data::probe(host, connection, hazards::paths_to_probe(&release, host), &mut readings)?;
+            readings.sizes = data::measure(&release.data, host, connection)?;
+            readings.stamps = mounts::read_stamps(&release, host, connection)?;
+            readings.copied_contents = mounts::read_copied_contents(&release, host, connection)?;
+            readings.dry_runs = dry_run::read(&release, &overrides, host, connection)?;
+            Ok(readings)
+        },
+    )?;
+    facts.fleet.set_readings(readings);
+    Ok(())
+}

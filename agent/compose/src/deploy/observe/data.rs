@@ -1,0 +1,203 @@
+//! Locates the services' data on the hosts.
+//!
+//! An item is a volume or a path with data, and its place is the path at which containers mount it.
+
+mod divergence;
+mod sharing;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+};
+
+use anyhow::Context as _;
+use weft_executor::{
+    Connection,
+    protocol::data::{Content, FingerprintData, MeasureData, ProbePaths},
+};
+
+use super::{classes, observer::Observer};
+use crate::{
+    deploy::{
+        connections::Connections,
+        facts::{
+            container::Container,
+            data::{DataFacts, DataPath},
+            fleet::Fleet,
+            host::{Host, Readings},
+            records::Item,
+        },
+        plan::data::{
+            DataPlan, Transfer, choices, inventory,
+            survey::{self, Surveyed},
+        },
+    },
+    place::placement::Placement,
+    read::{git::Git, own_file::file_name, record::Nodes},
+};
+
+pub(super) use self::divergence::add_diverging_hosts;
+
+pub(super) struct Locator<'a> {
+    pub(super) placement: &'a Placement<'a>,
+    pub(super) git: Option<&'a Git>,
+    /// The items that are data, even if they look like project files.
+    pub(super) written: &'a BTreeSet<Item>,
+    pub(super) is_dry_run: bool,
+}
+
+impl Locator<'_> {
+    /// Adds the probes of all items to the hosts, and returns the other facts about the data.
+    pub(super) fn locate(
+        &self,
+        fleet: &mut Fleet,
+        connections: &Connections,
+    ) -> anyhow::Result<DataFacts> {
+        let mut facts = DataFacts {
+            answers: read_answers(&fleet.workspace.directory)?,
+            ..DataFacts::default()
+        };
+        let mut items = Vec::new();
+        let observer = Observer::new(fleet, self.git, connections);
+        for (item, usage) in inventory::list(self.placement, fleet)? {
+            if !self.written.contains(&item)
+                && let Some(file) =
+                    classes::classify(self.placement.layout.project, &item, &usage, &observer)?
+            {
+                facts.project_files.push(file);
+            } else {
+                items.push(item);
+            }
+        }
+
+        let readings = connections.read_each(
+            fleet.hosts.values(),
+            "the state of the data",
+            |host, connection| read_items(fleet, host, connection, &items),
+        )?;
+        fleet.set_readings(readings);
+        for host in fleet.hosts.values_mut() {
+            items.iter().try_for_each(|item| survey::reconcile(host, item))?;
+        }
+
+        let observer = Observer::new(fleet, self.git, connections);
+        for surveyed in survey::survey(self.placement, fleet, &facts)? {
+            if surveyed.item.is_path() {
+                facts.paths.insert(surveyed.item.clone(), self.read_path(&surveyed, &observer)?);
+            }
+        }
+        Ok(facts)
+    }
+
+    fn read_path(&self, surveyed: &Surveyed, observer: &Observer<'_>) -> anyhow::Result<DataPath> {
+        let Surveyed { item, usage, .. } = surveyed;
+        let test = if self.is_dry_run {
+            sharing::hosts_with_same_inode
+        } else {
+            sharing::hosts_that_see_marker
+        };
+        Ok(DataPath {
+            shared_by: sharing::find(surveyed, observer.connections, test)
+                .with_context(|| format!("cannot test whether hosts share {item}"))?,
+            hosts_with_original: classes::hosts_with_original(item, usage, observer)?,
+            diverging_hosts: Nodes::new(),
+            other_checkout: other_checkout(item, observer.fleet.local()),
+        })
+    }
+}
+
+/// Adds the probes of those `paths` that `readings` lacks.
+pub(super) fn probe(
+    host: &Host,
+    connection: &Connection,
+    mut paths: Vec<String>,
+    readings: &mut Readings,
+) -> anyhow::Result<()> {
+    paths.retain(|path| !readings.probes.contains_key(path));
+    paths.sort();
+    paths.dedup();
+    if !paths.is_empty() {
+        let probes = connection
+            .call(ProbePaths { directory: host.directory.clone(), paths: paths.clone() })?;
+        readings.probes.extend(paths.into_iter().zip(probes));
+    }
+    Ok(())
+}
+
+/// Returns the size of each path whose data `host` sends.
+pub(super) fn measure(
+    data: &DataPlan,
+    host: &Host,
+    connection: &Connection,
+) -> anyhow::Result<BTreeMap<String, u64>> {
+    let mut sizes = BTreeMap::new();
+    for Transfer { path, .. } in
+        data.transfers().into_iter().filter(|transfer| transfer.from == host.id)
+    {
+        let bytes = connection
+            .call(MeasureData { path: path.clone() })
+            .with_context(|| format!("cannot measure {path}"))?;
+        sizes.insert(path, bytes);
+    }
+    Ok(sizes)
+}
+
+fn read_items(
+    fleet: &Fleet,
+    host: &Host,
+    connection: &Connection,
+    items: &[Item],
+) -> anyhow::Result<Readings> {
+    let mut paths = vec![host.directory.clone()];
+    paths.extend(items.iter().flat_map(|item| survey::paths_of(host, item)));
+    // A path that was data on any host may be missing here.
+    if host.id == fleet.here {
+        for item in fleet.hosts.values().flat_map(|other| other.copies.keys()) {
+            if let Item::ProjectPath(path) = item {
+                paths.push(host.path(path));
+            }
+        }
+    }
+    let mut readings = host.readings.clone();
+    probe(host, connection, paths, &mut readings)?;
+
+    for item in items {
+        let path = survey::locate(host, item).path;
+        let was_given_up = host.copies.get(item).is_some_and(|copies| copies.outdated.is_some());
+        if was_given_up && readings.probes[&path].content == Content::Filled {
+            let fingerprint = connection.call(FingerprintData { path: path.clone() })?;
+            readings.fingerprints.insert(path, fingerprint);
+        }
+    }
+    Ok(readings)
+}
+
+fn read_answers(directory: &Path) -> anyhow::Result<BTreeMap<String, i64>> {
+    let mut answers = BTreeMap::new();
+    for entry in
+        fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?
+    {
+        let entry = entry?;
+        let name = file_name(&entry.path());
+        if name.starts_with(choices::PREFIX) {
+            let metadata = entry.metadata()?;
+            answers.insert(name, metadata.mtime() * 1_000_000_000 + metadata.mtime_nsec());
+        }
+    }
+    Ok(answers)
+}
+
+/// Returns another directory on this host that the project uses, and that has its own `item`.
+fn other_checkout(item: &Item, here: &Host) -> Option<String> {
+    let Item::ProjectPath(path) = item else { return None };
+    let own = Path::new(&here.path(path)).canonicalize().ok();
+
+    let in_use = here.own_containers().map(Container::directory);
+    let mut directories = in_use.chain(here.deployment.directory.as_deref());
+    let has_own_copy = |directory: &&str| {
+        Path::new(directory).join(path).canonicalize().is_ok_and(|other| Some(other) != own)
+    };
+    directories.find(has_own_copy).map(Into::into)
+}

@@ -1,0 +1,101 @@
+//! Asks a host's own Compose which containers it would replace, with the files that it will have.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+};
+
+use anyhow::Context as _;
+use weft_executor::{
+    Connection,
+    protocol::compose::{Dependencies, DryRun, DryRunResult},
+};
+
+use crate::deploy::{
+    facts::{
+        container::Container,
+        host::{Host, ServicesDryRun},
+    },
+    plan::{
+        dry_run::has_inline_content,
+        overrides::{Overrides, Phase},
+        release::Release,
+    },
+};
+
+pub(super) fn read(
+    release: &Release<'_>,
+    overrides: &Overrides,
+    host: &Host,
+    connection: &Connection,
+) -> anyhow::Result<Vec<ServicesDryRun>> {
+    // Compose has nothing to decide about a service that stops anyway.
+    let mut services = &host.services_where(Container::has_run) - &release.stopped_on(host);
+    services.retain(|name| {
+        release.workload.started[&host.id].contains(name) && release.workload.scope.updates(name)
+    });
+    if services.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let staged = staged_inputs(release, overrides, host)?;
+    let run = |services: BTreeSet<String>| -> anyhow::Result<ServicesDryRun> {
+        let result = connection.call(DryRun {
+            invocation: host.invocation(&release.facts.fleet.workspace),
+            staged: staged.clone(),
+            services: services.iter().cloned().collect(),
+            dependencies: if host.hashes_dependencies() {
+                Dependencies::Included
+            } else {
+                Dependencies::Omitted
+            },
+        })?;
+        Ok(ServicesDryRun { services, result })
+    };
+
+    // A failure for one service's inline config must not make the others look outdated.
+    let whole = run(services.clone())?;
+    let has_failed = matches!(whole.result, DryRunResult::Failed(_));
+    if has_failed
+        && services.len() > 1
+        && has_inline_content(release.facts.views.of(host.id), &services)
+    {
+        return services.into_iter().map(|service| run([service].into())).collect();
+    }
+    Ok(vec![whole])
+}
+
+/// Returns those of Compose's inputs that the deployment changes on `host`.
+fn staged_inputs(
+    release: &Release<'_>,
+    overrides: &Overrides,
+    host: &Host,
+) -> anyhow::Result<BTreeMap<String, Vec<u8>>> {
+    let workspace = &release.facts.fleet.workspace;
+    let mut staged = BTreeMap::new();
+    if !overrides.is_installed_on(host) {
+        let texts = overrides.texts(Phase::Final);
+        staged.insert(workspace.selection_name.clone(), texts.selection.clone().into());
+        staged.insert(workspace.override_name.clone(), texts.override_file.clone().into());
+    }
+
+    let Some(update) = release.updates.get(&host.id) else { return Ok(staged) };
+    for input in &release.facts.views.of(host.id).inputs {
+        let path = workspace.directory.join(input);
+        let target = release.facts.files.mounted.link_targets.get(input);
+        let is_copied = update.copied.contains_key(input)
+            || target.is_some_and(|target| update.copied.contains_key(target));
+
+        let name = input.strip_prefix(".")?.display().to_string();
+        if is_copied {
+            staged.insert(
+                name,
+                fs::read(&path).with_context(|| format!("cannot read {}", input.display()))?,
+            );
+        } else if update.removed.contains(input) {
+            // Only a file with variables is optional, and an empty one has the same effect as none.
+            staged.insert(name, Vec::new());
+        }
+    }
+    Ok(staged)
+}

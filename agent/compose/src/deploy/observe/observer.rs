@@ -1,0 +1,39 @@
+//! The means with which the project's files are read, here and on the other hosts.
+
+use weft_executor::{paths::Paths, protocol::files::DescribeFiles, tree::Tree};
+
+use crate::{
+    deploy::{
+        connections::Connections,
+        facts::{fleet::Fleet, host::Host, workspace::Workspace},
+    },
+    read::git::Git,
+};
+
+pub(super) struct Observer<'a> {
+    pub(super) fleet: &'a Fleet,
+    /// `None` unless the directory is part of a checkout.
+    pub(super) git: Option<&'a Git>,
+    pub(super) connections: &'a Connections,
+}
+
+impl<'a> Observer<'a> {
+    pub(super) fn new(
+        fleet: &'a Fleet,
+        git: Option<&'a Git>,
+        connections: &'a Connections,
+    ) -> Self {
+        Self { fleet, git, connections }
+    }
+
+    pub(super) fn workspace(&self) -> &'a Workspace {
+        &self.fleet.workspace
+    }
+
+    /// Returns the entries that `host` has at `paths`.
+    pub(super) fn describe(&self, host: &Host, paths: Paths) -> anyhow::Result<Tree> {
+        self.connections
+            .to(host.id)
+            .call(DescribeFiles { directory: host.directory.clone(), paths })
+    }
+}

@@ -1,0 +1,74 @@
+//! Reads the project with this host's Compose, and reviews it as it will run with the new override.
+
+use crate::review;
+use weft_api::client::Client;
+
+use super::workspace;
+use crate::{
+    deploy::{
+        facts::source::{Finding, Review, Source},
+        plan::placement::advice_as_error,
+    },
+    place::{
+        drift::not_loaded,
+        placement::{Earlier, Placement},
+    },
+    read::{files::Files, host_state::HostState, program::Program},
+    review::advice::Level,
+    write::{self, settings},
+};
+
+/// Finds the project's Compose files, and points `program` at the originals. Fails unless a plain
+/// Compose command would load the override, and see the same project on every host.
+pub(super) fn find_files(program: &mut Program) -> anyhow::Result<Files> {
+    let files = Files::for_writing(program, None)?;
+    if files.missing_line().is_some() {
+        return Err(advice_as_error(&not_loaded(program, &files)));
+    }
+
+    program.sources.file.clone_from(&files.originals);
+    workspace::refuse_shell_variables(program)?;
+    Ok(files)
+}
+
+pub(super) async fn read(
+    agent: &Client,
+    program: &Program,
+    files: &Files,
+) -> anyhow::Result<Source> {
+    let mut project = program.project()?;
+    let mut state = HostState::read_all(agent, program, &project).await?;
+    state.complete(&mut project);
+    state.read_hosts(agent, &project).await?;
+
+    let override_file = files.override_file()?.clone();
+    Ok(Source {
+        project,
+        state,
+        earlier: Earlier::read(files),
+        earlier_body: files.earlier().into(),
+        override_file,
+        selection_file: files.selection()?,
+    })
+}
+
+/// Returns the review, and a program that loads the project with weft's settings.
+pub(super) async fn review(
+    agent: &Client,
+    program: &Program,
+    files: &Files,
+    placement: &Placement<'_>,
+) -> anyhow::Result<(Review, Program)> {
+    let mut rendered = write::render(agent, program, files, placement).await?;
+    review::add_advice(&mut rendered.outcome, placement.layout.state);
+
+    let mut advice = rendered.outcome.advice;
+    if placement.is_unchanged() {
+        // Keep only the problems, because the operator has already seen this placement's notes.
+        advice.retain(|advice| advice.severity == Level::Problem);
+    }
+
+    let findings = advice.into_iter().map(Finding::new).collect();
+    let review = Review { encrypts_new: rendered.layout.encrypts_new, findings };
+    Ok((review, program.merging(&settings::text(&rendered.layout))))
+}

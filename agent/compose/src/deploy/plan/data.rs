@@ -1,0 +1,194 @@
+//! Plans where the services' data goes.
+//!
+//! An item is a volume or a path with data. The [`inventory`] lists the items, the [`survey`] derives
+//! their state on each host, and the [`planner`] decides how each reaches its services' hosts.
+
+mod guards;
+mod project_files;
+pub(crate) mod choices;
+pub(crate) mod survey;
+pub(crate) mod inventory;
+pub(crate) mod planner;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Context as _;
+use weft_executor::paths::{Paths, dotted};
+use weft_model::{CollectTree as _, NodeId};
+
+use self::{
+    inventory::{Use, is_storage},
+    planner::Action,
+    survey::Surveyed,
+};
+use crate::{
+    deploy::facts::{
+        data::{DataFacts, ProjectFile},
+        fleet::Fleet,
+        records::Item,
+        workspace::Workspace,
+    },
+    place::{placement::Placement, volumes},
+};
+
+pub(crate) struct DataPlan {
+    pub(crate) items: Vec<Surveyed>,
+    /// The uses of the writable paths that are deployed like the project's other files.
+    pub(crate) project_file_uses: BTreeMap<Item, Use>,
+    /// The paths in the project's directory that hold data.
+    pub(crate) paths: Paths,
+    /// The paths that were data, and are now among the project's files.
+    pub(crate) former_items: Vec<Item>,
+    /// The services with data.
+    pub(crate) stateful: BTreeSet<String>,
+}
+
+pub(crate) struct Transfer {
+    /// The index in [`DataPlan::items`].
+    pub(crate) item: usize,
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
+    /// The path of the data on `from`.
+    pub(crate) path: String,
+}
+
+impl DataPlan {
+    /// Fails if an item has no safe plan.
+    pub(crate) fn new(
+        placement: &Placement<'_>,
+        fleet: &Fleet,
+        facts: &DataFacts,
+    ) -> anyhow::Result<Self> {
+        let mut items = survey::survey(placement, fleet, facts)?;
+        for surveyed in &items {
+            guards::check_directory(&surveyed.item, facts)?;
+            fleet
+                .hosts
+                .values()
+                .try_for_each(|host| guards::check_leaving_mounts(surveyed, host))?;
+        }
+
+        choices::plan_all(&mut items, fleet, facts)?;
+        for surveyed in &items {
+            fleet.hosts.values().try_for_each(|host| guards::check_other_users(surveyed, host))?;
+        }
+
+        let former_items = former_data(placement, &items, fleet);
+        project_files::refuse_dragged_data(placement, &items)?;
+        project_files::refuse_departed(&former_items, fleet)?;
+
+        let mut project_file_uses = inventory::list(placement, fleet)?;
+        project_file_uses
+            .retain(|item, _| facts.project_files.iter().any(|file| file.item == *item));
+        Ok(Self {
+            project_file_uses,
+            paths: data_paths(placement, &facts.project_files, &former_items, fleet),
+            former_items,
+            stateful: stateful_services(placement, &items, &fleet.workspace),
+            items,
+        })
+    }
+
+    pub(crate) fn transfers(&self) -> Vec<Transfer> {
+        let mut transfers = Vec::new();
+        for (item, surveyed) in self.items.iter().enumerate() {
+            for step in &surveyed.plan.steps {
+                if let Action::Receive { from, slot } = step.action {
+                    let path = surveyed.source_path(from, slot).clone();
+                    transfers.push(Transfer { item, from, to: step.host, path });
+                }
+            }
+        }
+        transfers
+    }
+
+    /// Returns the items whose plans have `action` on `host`.
+    pub(crate) fn items_with(
+        &self,
+        host: NodeId,
+        action: Action,
+    ) -> impl Iterator<Item = &Surveyed> {
+        self.items
+            .iter()
+            .filter(move |surveyed| surveyed.plan.has(host, |planned| planned == action))
+    }
+
+    /// Returns whether any service must stop for its data.
+    pub(crate) fn needs_fence(&self) -> bool {
+        self.items.iter().any(|surveyed| surveyed.plan.needs_fence())
+    }
+}
+
+impl Transfer {
+    pub(crate) fn bytes(&self, fleet: &Fleet) -> anyhow::Result<u64> {
+        let bytes = fleet.hosts[&self.from].readings.sizes.get(&self.path);
+        bytes.copied().with_context(|| format!("{} has not been measured", self.path))
+    }
+}
+
+/// Returns the paths that a host has recorded as data, and that a service now mounts as one of the
+/// project's files.
+fn former_data(placement: &Placement<'_>, items: &[Surveyed], fleet: &Fleet) -> Vec<Item> {
+    let mounts = placement.layout.project.services.values().flat_map(|service| &service.volumes);
+    let mounted: Paths = mounts
+        .filter_map(|mount| {
+            fleet.workspace.inside(mount.source.as_ref()).filter(|_| mount.is_bind())
+        })
+        .collect();
+
+    let recorded: BTreeSet<&Item> =
+        fleet.hosts.values().flat_map(|host| host.copies.keys()).collect_tree();
+    let is_former = |item: &&Item| {
+        let is_mounted = matches!(item, Item::ProjectPath(path) if mounted.contains(&dotted(path)));
+        is_mounted && !items.iter().any(|surveyed| surveyed.item.contains(item))
+    };
+    recorded.into_iter().filter(is_former).cloned().collect()
+}
+
+/// Returns the paths in the project's directory that hold data, and so must not be copied with the
+/// project's files. A path remains data after its service is removed.
+fn data_paths(
+    placement: &Placement<'_>,
+    project_files: &[ProjectFile],
+    former_data: &[Item],
+    fleet: &Fleet,
+) -> Paths {
+    let workspace = &fleet.workspace;
+    let inputs: Paths = workspace.compose_inputs().map(dotted).collect();
+    let files: Paths = project_files.iter().map(|file| &file.path).collect();
+
+    let mut paths: Paths =
+        volumes::exclusions(placement.layout, &workspace.directory).iter().map(dotted).collect();
+    paths.retain(|path| !inputs.contains(path) && !files.covers(path));
+
+    for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
+        if let Item::ProjectPath(path) = item
+            && !former_data.contains(item)
+        {
+            paths.insert(dotted(path));
+        }
+    }
+    paths
+}
+
+/// Returns the services that write to a volume, to a path with data, or to the whole directory.
+fn stateful_services(
+    placement: &Placement<'_>,
+    items: &[Surveyed],
+    workspace: &Workspace,
+) -> BTreeSet<String> {
+    let project = placement.layout.project;
+    let mut stateful = BTreeSet::new();
+    for (name, service) in project.services() {
+        let has_volume = service.writable_mounts().any(|mount| mount.is_volume());
+        let uses_item = items.iter().any(|surveyed| {
+            let can_write = matches!(surveyed.item, Item::Anonymous { .. })
+                || service.writable_mounts().any(is_storage);
+            can_write && surveyed.usage.is_essential && surveyed.usage.services.contains(name)
+        });
+        if has_volume || uses_item || inventory::writes_directory(project, service, workspace) {
+            stateful.insert(name.into());
+        }
+    }
+    stateful
+}

@@ -1,0 +1,157 @@
+//! Finds the ways in which a deployment would do harm, before anything stops.
+//!
+//! A plan that cannot work is refused. One that the operator may have intended is a [`Hazard`].
+
+mod connections;
+mod mounts;
+pub(crate) mod homes;
+mod ports;
+mod space;
+
+use anyhow::{anyhow, bail};
+use weft_shell::command;
+use weft_terminal::output::join_with_and;
+
+use super::{data::planner::Action, externals, placement::advice_as_error, release::Release};
+use crate::{
+    deploy::facts::{Facts, container::Container, fleet::Fleet, host::Host},
+    review::{advice::Advice, swarm},
+};
+
+/// A risk that needs the same consent as a move of data.
+pub(crate) struct Hazard {
+    pub(crate) problem: String,
+    pub(crate) remedy: String,
+    /// Whether it affects a service that has run. Otherwise the plan only mentions it.
+    pub(crate) needs_consent: bool,
+}
+
+/// Fails if the deployment cannot work.
+pub(crate) fn refuse(release: &Release<'_>) -> anyhow::Result<()> {
+    let Facts { fleet, views, .. } = release.facts;
+    homes::check(release)?;
+    for host in fleet.hosts.values() {
+        externals::check(
+            release.placement,
+            host,
+            &views.of(host.id).project,
+            &release.workload.created[&host.id],
+        )?;
+        space::check(release, host)?;
+        // A key of Swarm may be the reason for a conflict, and the plan would have named it.
+        ports::check(release, host).map_err(|error| with_swarm_keys(error, release))?;
+    }
+
+    check_user_mappings(release, fleet)?;
+    check_unfinished_release(release, fleet)
+}
+
+pub(crate) fn find(release: &Release<'_>) -> anyhow::Result<Vec<Hazard>> {
+    let fleet = &release.facts.fleet;
+    let user_paths = &homes::user_paths(release);
+    let mut hazards = Vec::new();
+    for id in fleet.ids() {
+        let host = &fleet.hosts[&id];
+        hazards.extend(mounts::dropped_data(release, host, user_paths)?);
+        hazards.extend(mounts::data_without_heir(release, host)?);
+        hazards.extend(mounts::missing_paths(release, host, fleet, user_paths)?);
+        hazards.extend(connections::cut_neighbours(release.placement, host));
+    }
+    Ok(hazards)
+}
+
+/// Returns whether `advice` describes a connection that works now, and that the placement breaks.
+pub(crate) fn breaks_connection(advice: &Advice, release: &Release<'_>) -> bool {
+    let placement = release.placement;
+    let is_moving = |service: &String| {
+        placement.is_moved(service) && release.baseline.running.contains(service)
+    };
+    advice.cuts_traffic(&placement.record) && advice.services.iter().any(is_moving)
+}
+
+/// Fails if data would move between hosts whose Docker maps users differently. Its numeric owners
+/// would then be strangers to the service.
+fn check_user_mappings(release: &Release<'_>, fleet: &Fleet) -> anyhow::Result<()> {
+    let project = release.placement.layout.project;
+    for transfer in &release.data.transfers() {
+        let surveyed = &release.data.items[transfer.item];
+        let from = &fleet.hosts[&transfer.from];
+        let to = &fleet.hosts[&transfer.to];
+        let mut services = surveyed.usage.services.iter();
+        let remapped = services.find(|name| project.services[*name].userns_mode != "host");
+
+        if let Some(service) = remapped
+            && from.system.user_mapping != to.system.user_mapping
+        {
+            bail!(
+                "cannot move {}, because {service} would not own it on {}, whose Docker has another \
+                 userns-remap than that of {}; give both the same mapping, or name another host",
+                surveyed.item,
+                to.name,
+                from.name
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a move would stop a working service while an earlier release has left another broken.
+/// The two may be members of one quorum.
+fn check_unfinished_release(release: &Release<'_>, fleet: &Fleet) -> anyhow::Result<()> {
+    let Release { placement, baseline, .. } = release;
+    let mut moving = Vec::new();
+    let mut stopping = Vec::new();
+    for surveyed in &release.data.items {
+        for host in fleet.hosts.values() {
+            if surveyed.plan.has(host.id, |action| action == Action::Stop) {
+                let group = &surveyed.usage.group;
+                moving.extend(group);
+                stopping.extend(host.services_where(|container| {
+                    group.contains(container.service())
+                        && !baseline.had_failed(container)
+                        && container.is_running()
+                }));
+            }
+        }
+    }
+    stopping.sort();
+    stopping.dedup();
+
+    for host in fleet.hosts.values().filter(|_| !stopping.is_empty()) {
+        let is_broken =
+            |container: &Container| container.has_run() && baseline.had_failed(container);
+        let broken = &host.services_where(is_broken) & &host.deployment.replaced;
+        let counts = |name: &&String| {
+            release.workload.scope.updates(name)
+                && placement.record.places(name, host.id)
+                && !moving.contains(name)
+        };
+        if let Some(service) = broken.iter().find(counts) {
+            bail!(
+                "cannot stop {} for a move, because {service} on {} has not worked since a deployment \
+                 replaced it; correct it first with `{}`, or name only the services that move",
+                join_with_and(&stopping),
+                host.name,
+                command!("weft compose deploy {}", service)
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the paths on `host` whose content the checks may need.
+pub(crate) fn paths_to_probe(release: &Release<'_>, host: &Host) -> Vec<String> {
+    let user_paths = homes::user_paths(release);
+    let mut paths = vec![host.directory.clone()];
+    paths.extend(homes::paths_to_probe(release, host));
+    paths.extend(mounts::paths_to_probe(release, host, &user_paths));
+    paths
+}
+
+fn with_swarm_keys(error: anyhow::Error, release: &Release<'_>) -> anyhow::Error {
+    let advice = swarm::check(release.placement.layout.project);
+    let mut lines: Vec<_> =
+        advice.iter().map(|advice| advice_as_error(advice).to_string()).collect();
+    lines.push(error.to_string());
+    anyhow!("{}", lines.join("\n"))
+}

@@ -1,0 +1,134 @@
+//! Refuses the ports, addresses and names that a service cannot get on a host.
+
+use anyhow::{bail, ensure};
+
+use crate::{
+    deploy::{
+        facts::{
+            claims::{Claims, HostPort},
+            container::Container,
+            host::Host,
+        },
+        plan::release::Release,
+    },
+    read::project::{Project, Service},
+};
+
+pub(crate) fn check(release: &Release<'_>, host: &Host) -> anyhow::Result<()> {
+    let project = &release.facts.views.of(host.id).project;
+    let starting = &release.workload.created[&host.id];
+
+    for name in starting {
+        let service = &project.services[name];
+        let claims = claims_of(project, service);
+        if service.replicas() == 0 {
+            continue;
+        }
+
+        if let Some(port) = claims.ports.first().filter(|_| service.replicas() > 1) {
+            bail!(
+                "{name} has {} replicas on {}, but only one can have the port {port}; use the label \
+                 weft.publish in place of `ports:`, or remove `replicas` and name more hosts with --place",
+                service.replicas(),
+                host.name
+            );
+        }
+
+        // A job that others wait for has released its ports when they start.
+        for other in starting.iter().filter(|other| *other > name) {
+            let theirs = claims_of(project, &project.services[other]);
+            let take_turns = project.is_awaited_job(name) || project.is_awaited_job(other);
+            let has_containers = project.services[other].replicas() > 0;
+            if let Some(port) =
+                claims.common_port(&theirs).filter(|_| has_containers && !take_turns)
+            {
+                bail!(
+                    "{name} and {other} cannot both have the port {port} on {}; change one port, or \
+                     name another host",
+                    host.name
+                );
+            }
+        }
+
+        check_holders(release, host, name, &claims)?;
+        check_addresses(host, name, &claims)?;
+    }
+    Ok(())
+}
+
+/// Returns a service's claims, without the ports that Docker would not publish.
+fn claims_of(project: &Project, service: &Service) -> Claims {
+    let mut claims = Claims::of(service);
+    let is_isolated = project.networks_of(service).all(|network| network.internal);
+    if is_isolated && service.network_mode.as_deref() != Some("bridge") {
+        claims.ports.clear();
+    }
+    claims
+}
+
+/// Fails if a container that the deployment leaves alone has something that `name` needs.
+fn check_holders(
+    release: &Release<'_>,
+    host: &Host,
+    name: &str,
+    claims: &Claims,
+) -> anyhow::Result<()> {
+    let project = &release.placement.record.project;
+    for container in host.containers.iter().filter(|container| container.is_running()) {
+        if !container.belongs_to(project) {
+            // A binding has no effect on an internal network, so trust the running service.
+            if let Some(port) =
+                claims.common_port(&container.claims).filter(|port| !holds(host, name, port))
+            {
+                bail!(
+                    "{name} cannot start on {}, where {} has the port {port}; change the port, or name \
+                     another host",
+                    host.name,
+                    container.name()
+                );
+            }
+        } else if release.orphans[&host.id].contains(container.service())
+            && !release.facts.options.removes_orphans
+            && let Some(claim) = claims.conflict(&container.claims)
+        {
+            bail!(
+                "{name} cannot start on {}, where {} has {claim}; the project no longer has that \
+                 service, so add --remove-orphans",
+                host.name,
+                container.service()
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a port is newly bound to an address that the host lacks. It would answer nowhere.
+fn check_addresses(host: &Host, name: &str, claims: &Claims) -> anyhow::Result<()> {
+    for port in &claims.ports {
+        let Some(address) = port.address.filter(|ip| !ip.is_unspecified() && !ip.is_loopback())
+        else {
+            continue;
+        };
+        if holds(host, name, port) {
+            continue;
+        }
+
+        let system = &host.system;
+        let binds_any =
+            if address.is_ipv4() { system.binds_any_ipv4 } else { system.binds_any_ipv6 };
+        ensure!(
+            binds_any || system.addresses.contains(&address),
+            "{name} publishes the port {port} on {address}, which {} does not have; remove the address, \
+             or set it with a variable in each host's .env",
+            host.name
+        );
+    }
+    Ok(())
+}
+
+/// Returns whether the service already runs with the port.
+fn holds(host: &Host, service: &str, port: &HostPort) -> bool {
+    let has_port =
+        |container: &Container| container.is_running() && container.claims.ports.contains(port);
+    host.services_where(has_port).contains(service)
+}

@@ -1,0 +1,214 @@
+//! Chooses where each host gets its images. Performs no I/O.
+//!
+//! Compose runs whatever image a tag names on a host, so the plan decides what each tag names. The
+//! services that share a tag form a group, and get one origin for each host:
+//!
+//! 1. If something asks for a new image, it is built or pulled once, for all hosts.
+//! 2. Otherwise a service that is new on a host gets the image that it runs elsewhere.
+//! 3. Any other host keeps its tag. If replicas differ as a result, the plan says so.
+
+pub(crate) mod demands;
+mod arrivals;
+mod notes;
+mod builds;
+mod versions;
+mod group;
+pub(crate) mod situation;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_executor::protocol::images::Image;
+use weft_model::{CollectTree as _, NodeId};
+
+use self::{
+    group::{Group, Origins},
+    situation::{PullPolicy, Situation},
+};
+use crate::{deploy::facts::records::Built, read::record::Nodes};
+
+#[derive(Default)]
+pub(crate) struct Plan {
+    pub(crate) supplies: Vec<Supply>,
+    /// The effect on the containers that a service already has on a host.
+    pub(crate) changes: BTreeMap<(NodeId, String), Change>,
+    pub(crate) notes: Vec<Note>,
+    /// The fingerprint of the image that each service takes to a new host.
+    pub(crate) kept: BTreeMap<String, String>,
+}
+
+/// An image that gets a tag on some hosts.
+pub(crate) struct Supply {
+    pub(crate) tag: String,
+    pub(crate) platform: Option<String>,
+    pub(crate) services: BTreeSet<String>,
+    pub(crate) origin: Origin,
+    /// The index of the recipe, if the project builds the image.
+    pub(crate) recipe: Option<usize>,
+    pub(crate) targets: Nodes,
+    /// The targets whose tag changes, or may change.
+    pub(crate) receivers: Nodes,
+    /// Whether a registry may have the image.
+    pub(crate) is_published: bool,
+    /// The targets' record of a built image. A new build gets its fingerprint later.
+    pub(crate) record: Option<Built>,
+}
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Origin {
+    Build {
+        host: NodeId,
+        reason: BuildReason,
+    },
+    /// The first of these hosts that can pull the tag resolves it for all.
+    Pull(Vec<NodeId>),
+    Existing {
+        host: NodeId,
+        image: Image,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum BuildReason {
+    Missing,
+    Unrecorded,
+    Sources,
+    Settings,
+    /// The present image may have a service's data in it, and another host now needs it.
+    HasData,
+    Pull,
+    Policy,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Change {
+    Certain,
+    /// The result of a build or a pull may equal the present image.
+    Possible,
+}
+
+/// A difference from the same project on one host, or a risk.
+#[derive(Debug, Eq, PartialEq)]
+pub(crate) enum Note {
+    /// A service with data keeps an image that may not match its sources.
+    Unrecorded {
+        service: String,
+    },
+    ReplicasDiffer {
+        service: String,
+        tag: String,
+        hosts: Nodes,
+    },
+    /// This host does not run the service, and has a newer image for its tag.
+    NewerHere {
+        service: String,
+        tag: String,
+    },
+    /// Keeping one service's version changes that of these other users of the tag.
+    MovedTag {
+        host: NodeId,
+        tag: String,
+        users: BTreeSet<String>,
+        has_data: bool,
+    },
+    /// No host has the image that a moving service runs, so it gets another.
+    LostImage {
+        service: String,
+        host: NodeId,
+        has_data: bool,
+    },
+}
+
+#[derive(Debug, Eq, PartialEq)]
+pub(crate) enum Refusal {
+    /// The service must be built, but this directory is a copy without all of its sources.
+    IncompleteSources { service: String },
+    /// No host has the image, and its service must not pull it.
+    NoImage { tag: String },
+}
+
+impl Plan {
+    pub(crate) fn new(situation: &Situation) -> Result<Self, Refusal> {
+        let mut plan = Self::default();
+        for group in Group::all(situation) {
+            let mut origins = match group.build() {
+                Some(build) => builds::origins(&group, build)?,
+                None => new_pulls(&group),
+            };
+            arrivals::add_origins(&group, &mut origins, &mut plan)?;
+
+            notes::add(&group, &origins, &mut plan);
+            plan.add_supplies(&group, &origins);
+        }
+        Ok(plan)
+    }
+
+    /// Returns whether a service with data gets another version that nothing has asked for.
+    pub(crate) fn endangers_data(&self) -> bool {
+        self.notes.iter().any(|note| {
+            matches!(
+                note,
+                Note::MovedTag { has_data: true, .. } | Note::LostImage { has_data: true, .. }
+            )
+        })
+    }
+
+    /// Adds one supply for the hosts of each origin.
+    fn add_supplies(&mut self, group: &Group<'_>, origins: &Origins) {
+        let mut done = Nodes::new();
+        for (host, origin) in origins {
+            if done.contains(host) {
+                continue;
+            }
+            let targets: Nodes =
+                origins.keys().copied().filter(|other| origins[other] == *origin).collect_tree();
+            done.extend(&targets);
+
+            let mut receivers = targets.clone();
+            receivers.retain(|target| group.moves_tag(*target, origin));
+            let record = builds::record_for(group, origin);
+            if receivers.is_empty() && record.is_none() {
+                continue;
+            }
+
+            let demands = group.demands.iter().filter(|demand| targets.contains(&demand.host));
+            self.supplies.push(Supply {
+                tag: group.tag.into(),
+                platform: group.demands[0].platform.clone(),
+                services: demands.map(|demand| demand.service.clone()).collect_tree(),
+                origin: origin.clone(),
+                recipe: group.build().map(|build| build.recipe),
+                targets,
+                receivers,
+                is_published: group.build().is_none() && !group.is_local_only(),
+                record,
+            });
+        }
+    }
+}
+
+/// Returns the origins for a tag without a build, if `--pull` or a `pull_policy` asks for the latest
+/// image. For an image that must not be pulled, the latest is the one on this host.
+fn new_pulls(group: &Group<'_>) -> Origins {
+    let situation = group.situation;
+    let is_due = group.updated().any(|demand| match demand.policy {
+        PullPolicy::After(seconds) => {
+            let tagged = group.image_on(demand.host).map_or(0, |image| image.tagged);
+            situation.now - tagged >= seconds
+        }
+        PullPolicy::Missing | PullPolicy::Never | PullPolicy::Build => false,
+    });
+    if !situation.pulls_all && !is_due {
+        return Origins::new();
+    }
+
+    let hosts = group.updated_hosts();
+    let origin = if group.is_local_only() {
+        group.existing(situation.here)
+    } else {
+        Some(group.pull_for(&hosts))
+    };
+    let Some(origin) = origin else { return Origins::new() };
+    hosts.into_iter().map(|host| (host, origin.clone())).collect_tree()
+}

@@ -1,0 +1,159 @@
+//! Chooses the origins for the hosts that get no new build or pull.
+
+use weft_model::CollectTree as _;
+
+use super::{
+    BuildReason, Note, Origin, Plan, Refusal, builds,
+    group::{Group, Origins},
+    situation::Demand,
+    versions::{self, Version},
+};
+use crate::read::record::Nodes;
+
+/// Adds an origin for each host on which a service is new, or has a new `image:`.
+pub(crate) fn add_origins(
+    group: &Group<'_>,
+    origins: &mut Origins,
+    plan: &mut Plan,
+) -> Result<(), Refusal> {
+    let mut lacking = Nodes::new();
+    for &demand in &group.demands {
+        if versions::is_settled(group, demand) || gets_new_image(group, demand, origins) {
+            continue;
+        }
+
+        // A registry has one digest for all architectures, but a build does not.
+        let version = versions::find(group, demand);
+        match version.filter(|version| group.fits(version.host, demand) || group.build().is_none())
+        {
+            Some(version) => keep_version(group, demand, &version, origins, plan),
+            None => match first_image(group, demand) {
+                Some(origin) => {
+                    origins.entry(demand.host).or_insert(origin);
+                }
+                None => {
+                    lacking.insert(demand.host);
+                }
+            },
+        }
+    }
+
+    lacking.retain(|host| !origins.contains_key(host));
+    if !lacking.is_empty() {
+        let origin = obtain(group, &lacking)?;
+        origins.extend(lacking.into_iter().map(|host| (host, origin.clone())));
+    }
+    follow_local_tag(group, origins);
+    Ok(())
+}
+
+/// Returns whether an edit, `--pull` or a `pull_policy` has already decided the service's image.
+fn gets_new_image(group: &Group<'_>, demand: &Demand, origins: &Origins) -> bool {
+    let origin = origins.get(&demand.host).filter(|_| demand.is_updated);
+    match (origin, group.build()) {
+        (Some(Origin::Build { .. } | Origin::Pull(_)), _) => true,
+        (_, None) => origin.is_some() && group.situation.pulls_all,
+        (_, Some(build)) => {
+            let has_current = origin.is_some() || builds::is_current(group, build, demand.host);
+            has_current && !builds::keeps_version(group, build, demand)
+        }
+    }
+}
+
+/// Gives the service of `demand` its present `version` on its new host.
+fn keep_version(
+    group: &Group<'_>,
+    demand: &Demand,
+    version: &Version<'_>,
+    origins: &mut Origins,
+    plan: &mut Plan,
+) {
+    let Demand { service, has_data, .. } = demand;
+    let origin = Origin::Existing { host: version.host, image: version.image.clone() };
+    plan.kept.insert(service.clone(), version.image.fingerprint.clone());
+    if version.is_substitute {
+        plan.notes.push(Note::LostImage {
+            service: service.clone(),
+            host: version.host,
+            has_data: *has_data,
+        });
+    }
+
+    // A tag names one image on a host, so another service may already have decided it.
+    let chosen = origins.entry(demand.host).or_insert_with(|| origin.clone());
+    if !matches!(chosen, Origin::Existing { image, .. } if image.is_same(version.image)) {
+        let users = [service.clone()].into();
+        plan.notes.push(Note::MovedTag {
+            host: demand.host,
+            tag: group.tag.into(),
+            users,
+            has_data: *has_data,
+        });
+    }
+
+    // The replicas that stay keep that version too, even if their host has since pulled another.
+    for replica in group.demands.iter().filter(|other| other.service == *service) {
+        if group
+            .container(service, replica.host)
+            .is_some_and(|container| container.runs(version.image))
+        {
+            origins.entry(replica.host).or_insert_with(|| origin.clone());
+        }
+    }
+}
+
+/// Returns an existing image for a service that has no version yet. That is this host's, as it
+/// would be without weft, unless others on the service's host use the tag.
+fn first_image(group: &Group<'_>, demand: &Demand) -> Option<Origin> {
+    let mut containers = group.store(demand.host).containers.iter();
+    let is_in_use = containers.any(|container| container.tag == group.tag)
+        || versions::stopped_users(group, demand.host).next().is_some();
+    if is_in_use && let Some(own) = group.existing(demand.host) {
+        return Some(own);
+    }
+
+    let own_hosts = group.demands.iter().map(|other| other.host);
+    let candidates = [group.situation.here].into_iter().chain(own_hosts);
+    candidates.filter(|host| group.fits(*host, demand)).find_map(|host| group.existing(host))
+}
+
+/// Returns the origin of an image that none of its hosts has.
+fn obtain(group: &Group<'_>, hosts: &Nodes) -> Result<Origin, Refusal> {
+    match group.build() {
+        Some(build) => builds::new_build(group, build, BuildReason::Missing),
+        None if group.is_local_only() => Err(Refusal::NoImage { tag: group.tag.into() }),
+        None => Ok(group.pull_for(hosts)),
+    }
+}
+
+/// Brings an image that the operator has pulled or built on this host to the other replicas.
+/// Compose is about to replace this host's container with it, and they would otherwise differ.
+fn follow_local_tag(group: &Group<'_>, origins: &mut Origins) {
+    let here = group.situation.here;
+    if group.build().is_some() || origins.contains_key(&here) {
+        return;
+    }
+    let Some(tagged) = group.image_on(here) else { return };
+    let origin = Origin::Existing { host: here, image: tagged.clone() };
+
+    for local in group.updated().filter(|demand| demand.host == here) {
+        let Some(container) = group.container(&local.service, here) else { continue };
+        if container.runs(tagged) {
+            continue;
+        }
+
+        // Leave a replica that already has a version of its own.
+        let replicas = group
+            .updated()
+            .filter(|other| other.service == local.service && group.fits(here, other));
+        let followers: Nodes = replicas
+            .map(|replica| replica.host)
+            .filter(|host| {
+                container.image.as_ref().is_none_or(|old| group.store(*host).has(group.tag, old))
+            })
+            .collect_tree();
+        for host in followers {
+            origins.entry(host).or_insert_with(|| origin.clone());
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Decides whether an image is built, and where.
+//!
+//! Each host records the sources and settings from which its image was built. An image is *current*
+//! if that record matches the directory. It is built only if no host has a current one, because
+//! even a build from the cache can adopt a new base image.
+
+use weft_model::NodeId;
+
+use super::{
+    BuildReason, Origin, Refusal,
+    group::{Group, Origins, architecture},
+    situation::{Build, Demand, PullPolicy},
+    versions,
+};
+use crate::deploy::facts::records::Built;
+
+/// Returns the origin for each host whose image is not current.
+pub(crate) fn origins(group: &Group<'_>, build: &Build) -> Result<Origins, Refusal> {
+    if group.updated().next().is_none() {
+        return Ok(Origins::new());
+    }
+    if let Some(reason) = reason_to_build(group, build) {
+        return build_for(group, build, reason);
+    }
+
+    let current = current_host(group, build).and_then(|host| group.existing(host));
+    let mut origins = Origins::new();
+    for demand in group.updated().filter(|demand| !is_current(group, build, demand.host)) {
+        let origin = if !keeps_version(group, build, demand) {
+            current.clone()
+        } else if versions::is_settled(group, demand) {
+            group.existing(demand.host)
+        } else {
+            // The service brings its image with it.
+            None
+        };
+        if let Some(origin) = origin {
+            origins.entry(demand.host).or_insert(origin);
+        }
+    }
+    Ok(origins)
+}
+
+/// Returns whether the service keeps the image that it runs. Two builds from the same sources can
+/// differ in their base image, so another host's current image is no substitute.
+///
+/// A service with data also keeps an image whose sources are unknown.
+pub(crate) fn keeps_version(group: &Group<'_>, build: &Build, demand: &Demand) -> bool {
+    let Some(version) = versions::find(group, demand) else { return false };
+    if !group.fits(version.host, demand) {
+        return false;
+    }
+
+    let Some(built) = group.store(version.host).built.get(group.tag) else {
+        return demand.has_data;
+    };
+    let is_known = !built.is_assumed && built.fingerprint == version.image.fingerprint;
+    let would_send_data = built.has_data && version.host != demand.host;
+    matches(built, build) && !would_send_data && (is_known || demand.has_data)
+}
+
+/// Returns one build for all hosts whose services are updated.
+fn build_for(group: &Group<'_>, build: &Build, reason: BuildReason) -> Result<Origins, Refusal> {
+    let origin = new_build(group, build, reason)?;
+    let mut hosts = group.updated_hosts();
+
+    // As with `docker compose build`, this host gets the tag too. Other builds may be based on it.
+    let here = group.situation.here;
+    let is_own_build = group.situation.local_builds.get(group.tag) == Some(&build.identity);
+    if builder(group) == here && is_own_build {
+        hosts.insert(here);
+    }
+
+    let mut origins = Origins::new();
+    origins.extend(hosts.into_iter().map(|host| (host, origin.clone())));
+    Ok(origins)
+}
+
+pub(crate) fn new_build(
+    group: &Group<'_>,
+    build: &Build,
+    reason: BuildReason,
+) -> Result<Origin, Refusal> {
+    if build.identity.is_incomplete {
+        return Err(Refusal::IncompleteSources { service: group.demands[0].service.clone() });
+    }
+    Ok(Origin::Build { host: builder(group), reason })
+}
+
+/// Chooses this host if it has the image's architecture, and else one of the image's own hosts.
+fn builder(group: &Group<'_>) -> NodeId {
+    let situation = group.situation;
+    let wanted = architecture(group.demands[0], situation);
+    let mut candidates =
+        [situation.here].into_iter().chain(group.demands.iter().map(|demand| demand.host));
+
+    // If none has it, the service names a platform that its hosts emulate.
+    candidates
+        .find(|host| group.store(*host).architecture == wanted)
+        .unwrap_or(group.demands[0].host)
+}
+
+fn reason_to_build(group: &Group<'_>, build: &Build) -> Option<BuildReason> {
+    if group.situation.pulls_all {
+        return Some(BuildReason::Pull);
+    }
+    if group.updated().any(|demand| demand.policy == PullPolicy::Build) {
+        return Some(BuildReason::Policy);
+    }
+    if is_rebuilt_here(group, build) {
+        return Some(BuildReason::Unrecorded);
+    }
+    if current_host(group, build).is_some() {
+        return None;
+    }
+
+    for built in involved_hosts(group).filter_map(|host| group.store(host).built.get(group.tag)) {
+        if built.settings != build.identity.settings {
+            return Some(BuildReason::Settings);
+        }
+        if built.sources != build.identity.sources {
+            return Some(BuildReason::Sources);
+        }
+        if built.has_data {
+            return Some(BuildReason::HasData);
+        }
+    }
+
+    let mut with_image = group.demands.iter().filter(|demand| versions::has_version(group, demand));
+    match with_image.next() {
+        None => Some(BuildReason::Missing),
+        Some(demand) if demand.has_data => None,
+        Some(_) => Some(BuildReason::Unrecorded),
+    }
+}
+
+/// Returns whether the operator has built the image on this host, where its service runs. The other
+/// hosts' images are then older, although their records are current.
+fn is_rebuilt_here(group: &Group<'_>, build: &Build) -> bool {
+    let here = group.situation.here;
+    let store = group.store(here);
+    let has_moved_tag = group.image_on(here).is_some()
+        && store.built.get(group.tag).is_some_and(|built| matches(built, build))
+        && store.record_of(group.tag).is_none();
+
+    // Services with data come first in a group.
+    has_moved_tag && !group.demands[0].has_data && group.updated_hosts().contains(&here)
+}
+
+/// Returns the hosts that need the image, and those that its services leave.
+fn involved_hosts<'a>(group: &'a Group<'_>) -> impl Iterator<Item = NodeId> + 'a {
+    group.all_hosts().filter(|host| {
+        group.demands.iter().any(|demand| {
+            let was_there = group.was_placed(&demand.service, *host)
+                || group.container(&demand.service, *host).is_some();
+            demand.host == *host || (was_there && !group.is_placed(&demand.service, *host))
+        })
+    })
+}
+
+/// Returns a host with a current image, preferring one that runs it.
+fn current_host(group: &Group<'_>, build: &Build) -> Option<NodeId> {
+    let mut hosts = involved_hosts(group).chain(group.all_hosts());
+    hosts.find(|host| group.fits(*host, group.demands[0]) && is_current(group, build, *host))
+}
+
+pub(crate) fn is_current(group: &Group<'_>, build: &Build, host: NodeId) -> bool {
+    let Some(built) = group.store(host).record_of(group.tag) else { return false };
+    let may_be_assumed = group.demands[0].has_data;
+    let travels = group.demands.iter().any(|demand| demand.host != host);
+    matches(built, build) && (may_be_assumed || !built.is_assumed) && !(built.has_data && travels)
+}
+
+fn matches(built: &Built, build: &Build) -> bool {
+    built.settings == build.identity.settings && built.sources == build.identity.sources
+}
+
+/// Returns what a host records about an image from `origin`, or `None` if it is not built.
+pub(crate) fn record_for(group: &Group<'_>, origin: &Origin) -> Option<Built> {
+    let identity = &group.build()?.identity;
+    let record = Built {
+        settings: identity.settings.clone(),
+        sources: identity.sources.clone(),
+        ..Built::default()
+    };
+    let Origin::Existing { host, image } = origin else { return Some(record) };
+
+    // Without a record, note today's sources, so that the next edit of them causes a build.
+    let known = group
+        .store(*host)
+        .built
+        .get(group.tag)
+        .filter(|built| built.fingerprint == image.fingerprint);
+    let assumed = Built { fingerprint: image.fingerprint.clone(), is_assumed: true, ..record };
+    Some(known.cloned().unwrap_or(assumed))
+}

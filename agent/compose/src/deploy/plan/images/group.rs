@@ -1,0 +1,124 @@
+//! The demands that one image satisfies.
+
+use std::collections::BTreeMap;
+
+use weft_executor::protocol::images::Image;
+use weft_model::{CollectTree as _, NodeId};
+
+use super::{
+    Origin,
+    situation::{Build, Demand, ImageUser, PullPolicy, Situation, Store},
+};
+use crate::read::record::Nodes;
+
+/// The origin of a group's image for each host whose tag the deployment sets.
+pub(crate) type Origins = BTreeMap<NodeId, Origin>;
+
+/// The demands for one tag. A build has a group for each architecture and set of arguments.
+pub(crate) struct Group<'a> {
+    pub(crate) situation: &'a Situation,
+    pub(crate) tag: &'a str,
+    /// There is at least one. Services with data come first, so that their versions prevail.
+    pub(crate) demands: Vec<&'a Demand>,
+}
+
+impl<'a> Group<'a> {
+    pub(crate) fn all(situation: &'a Situation) -> Vec<Self> {
+        let mut groups = BTreeMap::new();
+        for demand in &situation.demands {
+            let variant = demand
+                .build
+                .as_ref()
+                .map(|build| (&build.identity, architecture(demand, situation)));
+            let group = groups
+                .entry((&demand.tag, &demand.platform, variant))
+                .or_insert_with(|| Self { situation, tag: &demand.tag, demands: Vec::new() });
+            group.demands.push(demand);
+        }
+
+        for group in groups.values_mut() {
+            group.demands.sort_by_key(|demand| !demand.has_data);
+        }
+        groups.into_values().collect()
+    }
+
+    pub(crate) fn build(&self) -> Option<&'a Build> {
+        self.demands[0].build.as_ref()
+    }
+
+    pub(crate) fn is_local_only(&self) -> bool {
+        self.demands.iter().all(|demand| demand.policy == PullPolicy::Never)
+    }
+
+    pub(crate) fn updated(&self) -> impl Iterator<Item = &'a Demand> {
+        self.demands.iter().copied().filter(|demand| demand.is_updated)
+    }
+
+    pub(crate) fn updated_hosts(&self) -> Nodes {
+        self.updated().map(|demand| demand.host).collect_tree()
+    }
+
+    pub(crate) fn store(&self, host: NodeId) -> &'a Store {
+        &self.situation.hosts[&host]
+    }
+
+    /// Returns the connected hosts, starting with this one.
+    pub(crate) fn all_hosts(&self) -> impl Iterator<Item = NodeId> {
+        let here = self.situation.here;
+        let others = self.situation.hosts.keys().copied().filter(move |host| *host != here);
+        [here].into_iter().chain(others)
+    }
+
+    /// Returns the image that the tag names on `host`.
+    pub(crate) fn image_on(&self, host: NodeId) -> Option<&'a Image> {
+        self.store(host).tags.get(self.tag)
+    }
+
+    pub(crate) fn existing(&self, host: NodeId) -> Option<Origin> {
+        Some(Origin::Existing { host, image: self.image_on(host)?.clone() })
+    }
+
+    /// Returns the container that a service has on `host`, if it was created from this tag.
+    pub(crate) fn container(&self, service: &str, host: NodeId) -> Option<&'a ImageUser> {
+        self.store(host).containers_of(service).find(|container| container.tag == self.tag)
+    }
+
+    /// Returns whether an image from `host` runs where `demand` needs one.
+    pub(crate) fn fits(&self, host: NodeId, demand: &Demand) -> bool {
+        demand.platform.is_some()
+            || self.store(host).architecture == self.store(demand.host).architecture
+    }
+
+    /// Returns a pull for `hosts`. This host is the last resort if it runs none of the services. It
+    /// may be the only one that is logged in to the registry.
+    pub(crate) fn pull_for(&self, hosts: &Nodes) -> Origin {
+        let here = self.situation.here;
+        let mut candidates: Vec<_> = self.all_hosts().filter(|host| hosts.contains(host)).collect();
+        if !hosts.contains(&here) {
+            candidates.push(here);
+        }
+        Origin::Pull(candidates)
+    }
+
+    /// Returns whether the tag on `host` may name another image once it has come from `origin`.
+    pub(crate) fn moves_tag(&self, host: NodeId, origin: &Origin) -> bool {
+        match origin {
+            Origin::Existing { image, .. } => !self.store(host).has(self.tag, image),
+            Origin::Build { .. } | Origin::Pull(_) => true,
+        }
+    }
+
+    pub(crate) fn was_placed(&self, service: &str, host: NodeId) -> bool {
+        self.situation.before.get(service).is_some_and(|hosts| hosts.contains(&host))
+    }
+
+    pub(crate) fn is_placed(&self, service: &str, host: NodeId) -> bool {
+        self.situation.after.get(service).is_some_and(|hosts| hosts.contains(&host))
+    }
+}
+
+/// Returns the architecture of the image that `demand` needs.
+pub(crate) fn architecture<'a>(demand: &'a Demand, situation: &'a Situation) -> &'a str {
+    let declared = demand.platform.as_ref().and_then(|platform| platform.split('/').nth(1));
+    declared.unwrap_or(&situation.hosts[&demand.host].architecture)
+}

@@ -1,0 +1,147 @@
+//! The input of the [image plan](super): the images that services need, and those that the
+//! hosts have. Performs no I/O.
+
+use std::collections::BTreeMap;
+
+use weft_executor::protocol::images::Image;
+use weft_model::NodeId;
+
+use crate::deploy::facts::{
+    recipes::Identity,
+    records::{Assignment, Built},
+};
+
+pub(crate) struct Situation {
+    pub(crate) here: NodeId,
+    pub(crate) hosts: BTreeMap<NodeId, Store>,
+    pub(crate) demands: Vec<Demand>,
+    /// The hosts of each service before the deployment.
+    pub(crate) before: Assignment,
+    pub(crate) after: Assignment,
+    /// The builds in this host's own configuration, by tag.
+    pub(crate) local_builds: BTreeMap<String, Identity>,
+    /// The fingerprint of the image that each moving service ran before an interrupted deployment.
+    pub(crate) remembered: BTreeMap<String, String>,
+    /// Whether the command has `--pull`.
+    pub(crate) pulls_all: bool,
+    /// The Unix time.
+    pub(crate) now: i64,
+}
+
+/// The images on one host.
+#[derive(Default)]
+pub(crate) struct Store {
+    /// The host's architecture, such as `amd64`.
+    pub(crate) architecture: String,
+    pub(crate) tags: BTreeMap<String, Image>,
+    /// The project's containers, and those of other projects that have one of its tags.
+    pub(crate) containers: Vec<ImageUser>,
+    /// The host's record of its built images, by tag.
+    pub(crate) built: BTreeMap<String, Built>,
+}
+
+/// A container that has run.
+#[derive(Clone, Default)]
+pub(crate) struct ImageUser {
+    pub(crate) name: String,
+    /// `None` for a container of another project.
+    pub(crate) service: Option<String>,
+    pub(crate) tag: String,
+    /// `None` if the host no longer has the image, because its tag has moved.
+    pub(crate) image: Option<Image>,
+    pub(crate) is_running: bool,
+    pub(crate) has_data: bool,
+}
+
+/// A service's need for an image on one host.
+#[derive(Clone)]
+pub(crate) struct Demand {
+    pub(crate) service: String,
+    pub(crate) host: NodeId,
+    pub(crate) tag: String,
+    /// The service's `platform`, such as `linux/arm64`.
+    pub(crate) platform: Option<String>,
+    pub(crate) policy: PullPolicy,
+    pub(crate) build: Option<Build>,
+    /// Whether the deployment may give the service a new image.
+    pub(crate) is_updated: bool,
+    pub(crate) has_data: bool,
+}
+
+#[derive(Clone)]
+pub(crate) struct Build {
+    /// The index of its recipe.
+    pub(crate) recipe: usize,
+    pub(crate) identity: Identity,
+}
+
+/// A service's `pull_policy`.
+#[derive(Clone, Copy, Default, Eq, PartialEq)]
+pub(crate) enum PullPolicy {
+    #[default]
+    Missing,
+    Never,
+    Build,
+    /// Pulls if the image has had its tag for this many seconds.
+    After(i64),
+}
+
+impl PullPolicy {
+    pub(crate) fn parse(text: &str) -> Self {
+        match text {
+            "never" => Self::Never,
+            "build" => Self::Build,
+            "always" => Self::After(i64::MIN),
+            "daily" => Self::parse("every_1d"),
+            "weekly" => Self::parse("every_1w"),
+            _ => text.strip_prefix("every_").and_then(seconds).map_or(Self::Missing, Self::After),
+        }
+    }
+}
+
+/// Parses a duration such as `1w2d12h`.
+fn seconds(text: &str) -> Option<i64> {
+    let mut total: i64 = 0;
+    for part in text.split_inclusive(char::is_alphabetic) {
+        let (number, unit) = part.split_at_checked(part.len() - 1)?;
+        let unit_seconds = match unit {
+            "w" => 7 * 86_400,
+            "d" => 86_400,
+            "h" => 3_600,
+            "m" => 60,
+            "s" => 1,
+            _ => return None,
+        };
+        total = total.checked_add(number.parse::<i64>().ok()?.checked_mul(unit_seconds)?)?;
+    }
+    Some(total)
+}
+
+impl Store {
+    pub(crate) fn containers_of<'a>(
+        &'a self,
+        service: &str,
+    ) -> impl Iterator<Item = &'a ImageUser> {
+        self.containers
+            .iter()
+            .filter(move |container| container.service.as_deref() == Some(service))
+    }
+
+    /// Returns the record of the image at `tag`, unless something else has moved the tag since.
+    pub(crate) fn record_of(&self, tag: &str) -> Option<&Built> {
+        self.built.get(tag).filter(|built| {
+            self.tags.get(tag).is_some_and(|image| image.fingerprint == built.fingerprint)
+        })
+    }
+
+    /// Returns whether `tag` already names `image`.
+    pub(crate) fn has(&self, tag: &str, image: &Image) -> bool {
+        self.tags.get(tag).is_some_and(|tagged| tagged.is_same(image))
+    }
+}
+
+impl ImageUser {
+    pub(crate) fn runs(&self, image: &Image) -> bool {
+        self.image.as_ref().is_some_and(|own| own.is_same(image))
+    }
+}

@@ -1,0 +1,385 @@
+use super::*;
+use crate::deploy::facts::recipes::Identity;
+use crate::deploy::plan::images::situation::Build;
+use crate::deploy::plan::images::situation::Demand;
+use crate::deploy::plan::images::situation::ImageUser;
+use crate::deploy::plan::images::situation::Store;
+
+const TAG: &str = "app:latest";
+
+#[test]
+fn unchanged_project_needs_nothing() {
+    for site in [Site::pulled(), Site::built("sources")] {
+        let plan = site.runs("web", 1, "v1").runs("web", 2, "v1").places("web", [1, 2]).plan();
+
+        assert!(plan.supplies.is_empty() && plan.changes.is_empty() && plan.notes.is_empty());
+    }
+}
+
+#[test]
+fn moved_service_keeps_its_containers_image() {
+    // Both hosts have since pulled another version.
+    let site = Site::pulled().runs("db", 1, "v1").tags(1, "v2").tags(2, "v3");
+
+    let plan = site.places("db", [2]).plan();
+
+    assert_eq!(supplies(&plan), ["v1 from h1 to h2"]);
+    assert_eq!(plan.kept["db"], "v1");
+    assert!(!plan.endangers_data());
+}
+
+#[test]
+fn service_that_gains_a_host_keeps_its_version_on_all() {
+    let plan = Site::pulled().runs("web", 1, "v1").tags(1, "v2").places("web", [1, 2]).plan();
+
+    assert_eq!(supplies(&plan), ["v1 from h1 to h1 h2"]);
+    assert!(plan.changes.is_empty());
+}
+
+#[test]
+fn interrupted_move_remembers_the_version() {
+    let mut site = Site::pulled().runs("db", 1, "v1").tags(1, "v2").tags(2, "v1");
+    site.store(1).containers.clear();
+    site.0.remembered.insert("db".into(), "v1".into());
+
+    assert!(site.places("db", [2]).plan().supplies.is_empty());
+}
+
+#[test]
+fn moving_another_databases_tag_needs_consent() {
+    for has_data in [true, false] {
+        let mut site = Site::pulled().runs("db", 1, "v1").tags(2, "v2");
+        let other = ImageUser {
+            name: "blog-db-1".into(),
+            tag: TAG.into(),
+            image: Some(image("v2")),
+            has_data,
+            ..ImageUser::default()
+        };
+        site.store(2).containers.push(other);
+
+        let plan = site.places("db", [2]).plan();
+
+        assert!(
+            matches!(&plan.notes[..], [Note::MovedTag { users, .. }] if users.contains("blog-db-1"))
+        );
+        assert_eq!(plan.endangers_data(), has_data);
+    }
+}
+
+#[test]
+fn database_decides_a_shared_tag() {
+    let site = Site::pulled().runs("db", 1, "v1").runs("web", 3, "v2");
+
+    let plan = site.places("web", [2]).places("db", [2]).plan();
+
+    assert_eq!(supplies(&plan), ["v1 from h1 to h2"]);
+    assert!(matches!(&plan.notes[0], Note::MovedTag { has_data: false, .. }));
+}
+
+#[test]
+fn lost_image_of_a_database_needs_consent() {
+    let mut site = Site::pulled().runs("db", 1, "v2");
+    site.store(1).containers[0].image = None;
+
+    assert!(site.places("db", [2]).plan().endangers_data());
+}
+
+#[test]
+fn differing_replicas_are_named_and_left() {
+    let plan =
+        Site::pulled().runs("web", 1, "v1").runs("web", 2, "v2").places("web", [1, 2]).plan();
+
+    assert!(plan.supplies.is_empty());
+    assert!(matches!(plan.notes[..], [Note::ReplicasDiffer { .. }]));
+}
+
+#[test]
+fn pull_resolves_a_tag_once() {
+    let site = || Site::pulled().runs("web", 2, "v1").runs("web", 3, "v1").places("web", [2, 3]);
+    let mut requested = site();
+    requested.0.pulls_all = true;
+    let mut by_policy = site();
+    by_policy.0.demands[0].policy = PullPolicy::parse("always");
+
+    for site in [requested, by_policy] {
+        assert_eq!(supplies(&site.plan()), ["pull on h2 h3 h1 to h2 h3"]);
+    }
+}
+
+#[test]
+fn periodic_pull_waits_for_its_time() {
+    for (policy, is_due) in
+        [("daily", true), ("every_1d12h", true), ("every_2d1s", false), ("weekly", false)]
+    {
+        let mut site = Site::pulled().runs("web", 1, "v1").places("web", [1]);
+        site.0.demands[0].policy = PullPolicy::parse(policy);
+        site.0.now = 2 * 86_400;
+
+        assert_eq!(!site.plan().supplies.is_empty(), is_due, "{policy}");
+    }
+}
+
+#[test]
+fn service_outside_the_scope_is_neither_pulled_nor_built() {
+    for site in [Site::pulled(), Site::built("old")] {
+        let mut site = site.runs("db", 1, "v1").places("db", [1]).edited();
+        site.0.pulls_all = true;
+        site.0.demands[0].is_updated = false;
+
+        assert!(site.plan().supplies.is_empty());
+    }
+}
+
+#[test]
+fn new_service_gets_this_hosts_image_or_one_pull() {
+    assert_eq!(
+        supplies(&Site::pulled().tags(1, "v1").tags(2, "v0").places("web", [2, 3]).plan()),
+        ["v1 from h1 to h2 h3"]
+    );
+    assert_eq!(supplies(&Site::pulled().places("web", [1, 2]).plan()), ["pull on h1 h2 to h1 h2"]);
+
+    let mut site = Site::pulled().places("web", [2]);
+    site.0.demands[0].policy = PullPolicy::Never;
+    assert_eq!(Plan::new(&site.0).err(), Some(Refusal::NoImage { tag: TAG.into() }));
+}
+
+#[test]
+fn image_that_was_loaded_here_reaches_the_other_replicas_or_is_named() {
+    let site = Site::pulled().runs("web", 1, "v1").runs("web", 2, "v1").tags(1, "v2");
+    assert_eq!(supplies(&site.places("web", [1, 2]).plan()), ["v2 from h1 to h2"]);
+
+    let plan = Site::pulled().runs("web", 2, "v1").tags(1, "v2").places("web", [2]).plan();
+    assert!(plan.supplies.is_empty());
+    assert!(matches!(plan.notes[..], [Note::NewerHere { .. }]));
+}
+
+#[test]
+fn edit_builds_once_on_this_host() {
+    let site = Site::built("old").runs("db", 2, "v1").runs("db", 3, "v1");
+
+    let plan = site.places("db", [2, 3]).edited().plan();
+
+    assert_eq!(supplies(&plan), ["build on h1 for Sources to h2 h3"]);
+}
+
+#[test]
+fn each_architecture_and_set_of_arguments_has_its_own_build() {
+    let mut site = Site::built("sources").places("web", [1, 2, 3]);
+    site.store(2).architecture = "arm64".into();
+    site.0.demands[2].build.as_mut().unwrap().identity.settings = "other arguments".into();
+
+    let mut builds = supplies(&site.plan());
+    builds.sort();
+
+    assert_eq!(
+        builds,
+        [
+            "build on h1 for Missing to h1",
+            "build on h1 for Missing to h3",
+            "build on h2 for Missing to h2"
+        ]
+    );
+}
+
+#[test]
+fn new_replica_of_a_build_causes_no_build() {
+    let plan = Site::built("sources").runs("web", 1, "v1").places("web", [1, 2]).plan();
+
+    assert_eq!(supplies(&plan), ["v1 from h1 to h2"]);
+    assert!(!plan.supplies[0].is_published);
+}
+
+#[test]
+fn built_database_does_not_return_to_an_earlier_build() {
+    // The database has left h1, and `--pull` has since given it a new base image.
+    let mut site = Site::built("sources").runs("db", 1, "v1").runs("db", 2, "v2");
+    site.store(1).containers.clear();
+    site.0.before.insert("db".into(), [id(2)].into());
+
+    assert_eq!(supplies(&site.places("db", [1]).plan()), ["v2 from h2 to h1"]);
+}
+
+#[test]
+fn database_that_is_down_keeps_its_version() {
+    let down = || {
+        let mut site = Site::pulled().runs("db", 2, "v1").tags(1, "v2");
+        site.store(2).containers.clear();
+        site.places("db", [2])
+    };
+
+    assert!(down().places("backup", [2]).plan().supplies.is_empty());
+    assert!(down().runs("backup", 1, "v2").places("backup", [2]).plan().endangers_data());
+}
+
+#[test]
+fn manual_build_on_this_host_is_not_undone() {
+    let site = Site::built("sources").runs("web", 1, "v1").runs("web", 2, "v1").tags(1, "v2");
+
+    let plan = site.places("web", [1, 2]).plan();
+
+    assert_eq!(supplies(&plan), ["build on h1 for Unrecorded to h1 h2"]);
+}
+
+#[test]
+fn unrecorded_image_is_built_once_unless_its_service_has_data() {
+    let unrecorded = |service, host| {
+        let mut site = Site::built("sources").runs(service, 1, "v1");
+        site.store(1).built.clear();
+        site.places(service, [host]).plan()
+    };
+
+    assert_eq!(supplies(&unrecorded("web", 1)), ["build on h1 for Unrecorded to h1"]);
+    for host in [1, 2] {
+        let plan = unrecorded("db", host);
+        assert!(matches!(plan.supplies[0].origin, Origin::Existing { .. }));
+        assert!(plan.supplies[0].record.as_ref().unwrap().is_assumed);
+        assert_eq!(plan.notes, [Note::Unrecorded { service: "db".into() }]);
+    }
+}
+
+#[test]
+fn assumed_image_is_noted_again_only_when_its_service_moves() {
+    let notes = |host| {
+        let mut site = Site::built("sources").runs("db", 1, "v1");
+        site.store(1).built.get_mut(TAG).unwrap().is_assumed = true;
+        site.places("db", [host]).plan().notes
+    };
+
+    assert_eq!(notes(1), []);
+    assert_eq!(notes(2), [Note::Unrecorded { service: "db".into() }]);
+}
+
+#[test]
+fn image_with_data_does_not_travel() {
+    let site = || {
+        let mut site = Site::built("sources").runs("web", 1, "v1");
+        site.store(1).built.get_mut(TAG).unwrap().has_data = true;
+        site
+    };
+
+    assert!(site().places("web", [1]).plan().supplies.is_empty());
+    assert_eq!(
+        supplies(&site().places("web", [1, 2]).plan()),
+        ["build on h1 for HasData to h1 h2"]
+    );
+}
+
+#[test]
+fn copy_without_its_sources_uses_the_recorded_image() {
+    let incomplete = |site: Site| {
+        let mut site = site.runs("web", 1, "v1").places("web", [2]);
+        site.0.demands[0].build.as_mut().unwrap().identity.is_incomplete = true;
+        site
+    };
+
+    assert_eq!(supplies(&incomplete(Site::built("sources")).plan()), ["v1 from h1 to h2"]);
+    let refusal = Plan::new(&incomplete(Site::built("sources")).edited().0).err();
+    assert_eq!(refusal, Some(Refusal::IncompleteSources { service: "web".into() }));
+}
+
+/// Three hosts, of which h1 runs the command. Every service has the image [`TAG`], and only `db`
+/// has data. The second field has the sources of a built image.
+struct Site(Situation, Option<Identity>);
+
+impl Site {
+    fn pulled() -> Self {
+        let store = || Store { architecture: "amd64".into(), ..Store::default() };
+        let situation = Situation {
+            here: id(1),
+            hosts: [1, 2, 3].map(|host| (id(host), store())).into(),
+            demands: Vec::new(),
+            before: BTreeMap::new(),
+            after: BTreeMap::new(),
+            local_builds: BTreeMap::new(),
+            remembered: BTreeMap::new(),
+            pulls_all: false,
+            now: 0,
+        };
+        Self(situation, None)
+    }
+
+    fn built(sources: &str) -> Self {
+        Self(Self::pulled().0, Some(Identity { sources: sources.into(), ..Identity::default() }))
+    }
+
+    fn store(&mut self, host: u8) -> &mut Store {
+        self.0.hosts.get_mut(&id(host)).unwrap()
+    }
+
+    fn tags(mut self, host: u8, version: &str) -> Self {
+        self.store(host).tags.insert(TAG.into(), image(version));
+        self
+    }
+
+    /// Gives `host` a running container of `service`, as a deployment would have.
+    fn runs(mut self, service: &str, host: u8, version: &str) -> Self {
+        self.0.before.entry(service.into()).or_default().insert(id(host));
+        self.store(host).containers.push(ImageUser {
+            name: format!("shop-{service}-1"),
+            service: Some(service.into()),
+            tag: TAG.into(),
+            image: Some(image(version)),
+            is_running: true,
+            has_data: service == "db",
+        });
+        if let Some(Identity { sources, .. }) = self.1.clone() {
+            let built = Built { sources, fingerprint: version.into(), ..Built::default() };
+            self.store(host).built.insert(TAG.into(), built);
+        }
+        self.tags(host, version)
+    }
+
+    fn places<const N: usize>(mut self, service: &str, hosts: [u8; N]) -> Self {
+        self.0.after.insert(service.into(), hosts.map(id).into());
+        self.0.demands.extend(hosts.map(|host| Demand {
+            service: service.into(),
+            host: id(host),
+            tag: TAG.into(),
+            platform: None,
+            policy: PullPolicy::Missing,
+            build: self.1.clone().map(|identity| Build { recipe: 0, identity }),
+            is_updated: true,
+            has_data: service == "db",
+        }));
+        self
+    }
+
+    fn edited(mut self) -> Self {
+        for build in self.0.demands.iter_mut().filter_map(|demand| demand.build.as_mut()) {
+            build.identity.sources = "edited".into();
+        }
+        self
+    }
+
+    fn plan(&self) -> Plan {
+        Plan::new(&self.0).unwrap()
+    }
+}
+
+fn id(host: u8) -> NodeId {
+    [host; 16].into()
+}
+
+fn image(version: &str) -> Image {
+    Image { fingerprint: version.into(), ..Image::default() }
+}
+
+/// Describes each supply as `ORIGIN to HOSTS`.
+fn supplies(plan: &Plan) -> Vec<String> {
+    let name = |host: &NodeId| format!("h{}", (1..=3).find(|number| id(*number) == *host).unwrap());
+    let names = |hosts: Vec<&NodeId>| hosts.into_iter().map(name).collect::<Vec<_>>().join(" ");
+
+    let mut lines = Vec::new();
+    for supply in &plan.supplies {
+        let origin = match &supply.origin {
+            Origin::Build { host, reason, .. } => format!("build on {} for {reason:?}", name(host)),
+            Origin::Pull(hosts) => format!("pull on {}", names(hosts.iter().collect())),
+            Origin::Existing { host, image } => {
+                format!("{} from {}", image.fingerprint, name(host))
+            }
+        };
+        lines.push(format!("{origin} to {}", names(supply.receivers.iter().collect())));
+    }
+    lines
+}

@@ -1,0 +1,88 @@
+//! Describes what happens to the project's files.
+
+use std::path::Path;
+
+use weft_executor::{paths::Paths, protocol::files::BACKUP_SUFFIX};
+
+use super::sections::Sections;
+use crate::deploy::{
+    facts::{fleet::Fleet, host::Host},
+    plan::{data::survey::Surveyed, files::update::ASIDE, release::Release, size::size},
+};
+
+pub(crate) fn add(sections: &mut Sections, release: &Release<'_>, fleet: &Fleet) {
+    for id in fleet.ids() {
+        add_update(sections, release, &fleet.hosts[&id]);
+    }
+    for Surveyed { item, usage, .. } in &release.data.items {
+        let Some(path) = release.facts.data.paths.get(item) else { continue };
+        if !path.diverging_hosts.is_empty() {
+            sections.risks.push(format!(
+                "{item} counts as data and differs on {}, where your edits do not arrive. If {} only \
+                 reads it, add :ro to its mount.",
+                fleet.names(&path.diverging_hosts),
+                usage.first_service()
+            ));
+        }
+    }
+}
+
+fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
+    let Some(update) = release.updates.get(&host.id) else { return };
+    let name = &host.name;
+
+    if !update.copied.is_empty() {
+        sections.changes.push(format!(
+            "{name} will get {} of files in {}.",
+            size(update.bytes()),
+            host.directory
+        ));
+    }
+    let mut adjusted: Paths = update.adjusted.keys().collect();
+    adjusted.retain(|path| path != Path::new(".") || update.copied.is_empty());
+    if !adjusted.is_empty() {
+        sections
+            .changes
+            .push(format!("{name} will change the mode or owner of {}.", adjusted.describe()));
+    }
+    if !update.removed.is_empty() {
+        sections
+            .changes
+            .push(format!("{name} will move its {} to ./{ASIDE}.", update.removed.describe()));
+    }
+    for path in &update.backed_up {
+        let path = path.display();
+        sections
+            .changes
+            .push(format!("{name} will keep its older {path} as {path}{BACKUP_SUFFIX}."));
+    }
+
+    if !update.kept.is_empty() {
+        sections.risks.push(format!(
+            "{name} keeps its edited {}. To replace a file, remove it there.",
+            update.kept.describe()
+        ));
+    }
+    if !update.left.is_empty() {
+        sections.risks.push(format!(
+            "{name} keeps {}, which this directory no longer has. Remove a file there if it is obsolete.",
+            update.left.describe()
+        ));
+    }
+    if !update.withheld.is_empty() {
+        sections.risks.push(format!(
+            "{name} will not get {}, because a service there can write the whole directory.",
+            update.withheld.describe()
+        ));
+    }
+
+    let mut reowned = release.facts.files.hosts[&host.id].reowned.clone();
+    reowned.retain(|path| update.copied.contains_key(path));
+    if !reowned.is_empty() {
+        sections.risks.push(format!(
+            "On {name}, {} will belong to the SSH user, because Compose must read it. To keep its \
+             owner, log in as root.",
+            reowned.describe()
+        ));
+    }
+}

@@ -11,13 +11,7 @@ mod directories;
 mod mounts;
 mod entries;
 
-use std::{
-    fs::File,
-    path::{Path, PathBuf},
-};
-
-use anyhow::Context as _;
-use nix::fcntl::{Flock, FlockArg};
+use std::path::{Path, PathBuf};
 
 use self::probe::Stores;
 use super::{Account, Operation, step::Step};
@@ -35,7 +29,6 @@ pub(super) fn store_for(project: &str, path: &Path) -> anyhow::Result<PathBuf> {
 
 impl Operation for ReadRecords {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Vec<Option<String>>> {
-        let _turn = wait_for_turn()?;
         let directory = records::directory(&step.host.project);
         self.names.iter().map(|name| records::read(&directory, name)).collect()
     }
@@ -47,7 +40,6 @@ impl Operation for ReadRecords {
 
 impl Operation for WriteRecord {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
-        let _turn = wait_for_turn()?;
         records::write(&records::directory(&step.host.project), &self.name, &self.json)
     }
 
@@ -58,7 +50,6 @@ impl Operation for WriteRecord {
 
 impl Operation for ProbePaths {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Vec<Probe>> {
-        let _turn = wait_for_turn()?;
         let stores = Stores::read(&step.host.project)?;
         let directory = Path::new(&self.directory);
         self.paths.iter().map(|path| stores.probe(directory, Path::new(path))).collect()
@@ -73,7 +64,6 @@ impl Operation for MeasureData {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<u64> {
-        let _turn = wait_for_turn()?;
         probe::measure(step.host, Path::new(&self.path))
     }
 
@@ -86,7 +76,6 @@ impl Operation for FingerprintData {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
-        let _turn = wait_for_turn()?;
         checksums::fingerprint(step.host, Path::new(&self.path))
     }
 
@@ -99,7 +88,6 @@ impl Operation for DigestData {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
-        let _turn = wait_for_turn()?;
         checksums::digest(step.host, Path::new(&self.path))
     }
 
@@ -112,7 +100,6 @@ impl Operation for SendData {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
-        let _turn = wait_for_turn()?;
         archive::send(step.host, Path::new(&self.path), step.output)
     }
 
@@ -123,7 +110,6 @@ impl Operation for SendData {
 
 impl Operation for ReceiveData {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
-        let _turn = wait_for_turn()?;
         archive::receive(step.host, Path::new(&self.store), step.input)
     }
 
@@ -136,7 +122,6 @@ impl Operation for VerifyCopy {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
-        let _turn = wait_for_turn()?;
         archive::verify(step.host, Path::new(&self.store), Path::new(&self.copy), step.input)
     }
 
@@ -147,7 +132,6 @@ impl Operation for VerifyCopy {
 
 impl Operation for Retire {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
-        let _turn = wait_for_turn()?;
         let place = Path::new(&self.place);
         places::retire(place, Path::new(&self.copy))?;
         if self.leaves_placeholder {
@@ -163,7 +147,6 @@ impl Operation for Retire {
 
 impl Operation for RemovePlaceholder {
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
-        let _turn = wait_for_turn()?;
         places::remove_placeholder(Path::new(&self.place))
     }
 
@@ -174,7 +157,6 @@ impl Operation for RemovePlaceholder {
 
 impl Operation for RepairVolume {
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
-        let _turn = wait_for_turn()?;
         places::repair_volume(Path::new(&self.place))
     }
 
@@ -185,7 +167,6 @@ impl Operation for RepairVolume {
 
 impl Operation for Attach {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
-        let _turn = wait_for_turn()?;
         let place = Path::new(&self.place);
         let copy = Path::new(&self.copy);
         match &self.aside {
@@ -201,7 +182,6 @@ impl Operation for Attach {
 
 impl Operation for ReadInode {
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<String> {
-        let _turn = wait_for_turn()?;
         marker::inode(Path::new(&self.path))
     }
 
@@ -212,7 +192,6 @@ impl Operation for ReadInode {
 
 impl Operation for Marker {
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<bool> {
-        let _turn = wait_for_turn()?;
         marker::apply(self.verb, Path::new(&self.place), &self.name)
     }
 
@@ -220,13 +199,3 @@ impl Operation for Marker {
         Account::Root
     }
 }
-
-/// Waits until no other step works on this host's data. Root's executor can run in a container,
-/// and then outlives the client that held the deployment's lock.
-pub(super) fn wait_for_turn() -> anyhow::Result<Flock<File>> {
-    let failure = || format!("cannot lock {TURN_LOCK}");
-    let file = File::open(TURN_LOCK).with_context(failure)?;
-    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno).with_context(failure)
-}
-
-const TURN_LOCK: &str = "/var/lib/weft-compose/host.env";

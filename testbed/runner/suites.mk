@@ -76,7 +76,7 @@ test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and 
 
 RELEASE_SUITES += test-deploy
 test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-stores.md docs/guides/fixed-source-address.md
-test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and interruptions; SEED=... repeats a run
+test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and a sample of interruptions; SEED=... repeats a run
 	@deploy/deps.sh ssh registry web
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
 	$(SUITE) 'ignored($@)'
@@ -148,6 +148,12 @@ test-engines-next: deps engine-deps current-programs lab-build ## Test with Dock
 	testbed/programs/podman-tree target/engines/podman
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree \
 	$(SUITE) 'ignored($@) & test(quadlet::)'
+
+NIGHTLY_SUITES += test-interruptions
+test-interruptions.reads = $(call tests,docker)
+test-interruptions: deps engine-deps application-deps current-programs lab-build ## Interrupt every step of a move of three databases; SEED=... repeats a run
+	@deploy/deps.sh ssh
+	WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) $(SUITE) 'ignored($@)'
 
 NIGHTLY_SUITES += test-applications
 test-applications.reads = $(call tests,cluster services) testbed/randomised/src/* testbed/randomised/src/applications/*

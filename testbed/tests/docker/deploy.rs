@@ -3,6 +3,7 @@
 mod costs;
 mod data;
 mod edits;
+mod executors;
 mod files;
 mod guide;
 mod hazards;

@@ -35,7 +35,7 @@ const CLEAR_OUTSIDE_PATH: &str = "rm -r /var/lib/keys";
 /// A state in which a failed step leaves the move.
 struct Interruption {
     stage: &'static str,
-    /// The step's name in `faults.sh`.
+    /// The step's name in `faults.py`.
     step: &'static str,
 }
 

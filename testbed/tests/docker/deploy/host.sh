@@ -3,16 +3,25 @@
 #
 # The caller sets shared, a directory of the lab, and project.
 programs=$(dirname "$(command -v docker-compose)")/..
+weft=$(realpath "$(command -v weft)")
 own=/var/lib/ssh-host
-mkdir -p $own/local/bin $own/local/programs $own/local/shared $own/local/lib/docker/cli-plugins \
-  $own/sudoers.d /run/sshd
+mkdir -p $own/local/bin $own/local/build $own/local/programs $own/local/shared \
+  $own/local/lib/docker/cli-plugins $own/sudoers.d /run/sshd
+mount --bind "${weft%/*}" $own/local/build
 mount --bind "$programs" $own/local/programs
 mount --bind "${shared:?}" $own/local/shared
 mount --rbind $own/local /usr/local
 ln -sf /usr/local/programs/bin/docker /usr/local/bin/
 ln -sf /usr/local/programs/bin/docker-compose /usr/local/lib/docker/cli-plugins/
 ln -sf /usr/local/programs/buildx/plugin /usr/local/lib/docker/cli-plugins/docker-buildx
-install /usr/local/shared/faults.sh /usr/local/bin/bash
+
+# The SSH user finds this as the host's weft. While a fault is due, faults.py gets the requests first.
+cat >/usr/local/bin/weft <<END
+#!/bin/sh
+case "\$*" in 'compose executor --project='*) [ ! -e /usr/local/shared/fault ] || proxy='python3 /usr/local/shared/faults.py' ;; esac
+exec \$proxy /usr/local/build/${weft##*/} "\$@"
+END
+chmod 755 /usr/local/bin/weft
 
 printf '%s\n' 'root:*:0:0::/root:/bin/sh' 'sshd:*:100:65534::/run/sshd:/bin/false' \
   "admin:*:4321:4321::$own/home:/bin/bash" >$own/passwd

@@ -1,8 +1,9 @@
-//! Interrupts each step of a move of three PostgreSQL servers, and checks every acknowledged row.
+//! Interrupts the steps of a move of three PostgreSQL servers, and checks every acknowledged row.
 //!
 //! Each deployment fails, gets a signal or loses its host's power, at the first step that no earlier
-//! one was disturbed at. The next one usually repeats it, and so gets further. That also disturbs the steps of a recovery. The
-//! test ends once a whole move from each host has met no new step.
+//! one has reached. The next one usually repeats it, and so gets further. That also disturbs the steps
+//! of a recovery. The whole test ends once a move from each host has met no new step. The sample makes
+//! one move, and lets a few steps pass before each fault.
 //!
 //! `WEFT_DEPLOY_SEED` repeats a run. `WEFT_DEPLOY_PASSED` names a file that collects the steps that
 //! have passed, and which a later run skips.
@@ -10,6 +11,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
+    ops::RangeInclusive,
     time::{Duration, Instant},
 };
 
@@ -65,15 +67,27 @@ const KINDS_OF_STEP: [&str; 15] = [
     "attach_volume",
     "up",
 ];
+/// The number of new steps that the sample lets pass before a fault. That yields about 12 faults.
+const SAMPLE_GAP: RangeInclusive<u32> = 1..=7;
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-fn acknowledged_rows_survive() -> anyhow::Result<()> {
-    let seed = match env::var("WEFT_DEPLOY_SEED") {
-        Ok(text) if !text.is_empty() => text.parse().context("invalid WEFT_DEPLOY_SEED")?,
-        _ => rand::random(),
-    };
-    let mut operator = Operator::start(seed)?;
+fn acknowledged_rows_survive_a_sample_of_faults() -> anyhow::Result<()> {
+    let seed = seed()?;
+    let mut operator = Operator::start(seed, Coverage::Sample)?;
+
+    operator.move_servers().with_context(|| format!("seed {seed}, after {:#?}", operator.events))?;
+
+    ensure!(operator.has_cut_power, "seed {seed} has disturbed no copy: {:#?}", operator.events);
+    operator.site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "disturbs every step: run `make test-interruptions`"]
+fn acknowledged_rows_survive_every_fault() -> anyhow::Result<()> {
+    let seed = seed()?;
+    let mut operator = Operator::start(seed, Coverage::Whole)?;
 
     if let Some(file) = env::var_os(PASSED_FILE)
         && fs::exists(&file)?
@@ -104,14 +118,21 @@ fn acknowledged_rows_survive() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Coverage {
+    Sample,
+    Whole,
+}
+
 struct Operator {
     site: Site,
+    coverage: Coverage,
     random: StdRng,
     /// The host of the servers after the last complete deployment.
     host: usize,
     /// The number of rows that each server has acknowledged.
     rows: BTreeMap<&'static str, u64>,
-    /// The names of the steps that have had their fault.
+    /// The names of the steps that have had their fault, or that the sample has spared.
     disturbed: Vec<String>,
     has_cut_power: bool,
     /// The faults of the present move, and the reactions to them.
@@ -119,7 +140,7 @@ struct Operator {
 }
 
 impl Operator {
-    fn start(seed: u64) -> anyhow::Result<Self> {
+    fn start(seed: u64, coverage: Coverage) -> anyhow::Result<Self> {
         let site = Site::start(u8::try_from(HOSTS)?, "shop")?;
         import_miniflux(&site.lab, &site.dockers)?;
         site.write_project(PROJECT)?;
@@ -127,6 +148,7 @@ impl Operator {
 
         let mut operator = Self {
             site,
+            coverage,
             random: StdRng::seed_from_u64(seed),
             host: 1,
             rows: BTreeMap::new(),
@@ -152,9 +174,10 @@ impl Operator {
         while self.is_interrupted(destination)? {
             self.follow_habits()?;
             // The last step passes only once the next deployment has continued from it.
-            save_passed(&self.disturbed[..self.disturbed.len() - 1])?;
+            self.save_passed(self.disturbed.len() - 1)?;
 
-            if self.random.random_ratio(1, 5) {
+            // The sample has only one move, which must reach its last steps.
+            if self.coverage == Coverage::Whole && self.random.random_ratio(1, 5) {
                 destination = (destination + self.random.random_range(0..HOSTS - 1)) % HOSTS + 1;
                 self.events.push(format!("a change of mind, to h{destination}"));
                 self.answering(|| self.site.deploy(&place_on(destination)))?.ok()?;
@@ -164,7 +187,15 @@ impl Operator {
 
         self.host = destination;
         self.check_arrival()?;
-        save_passed(&self.disturbed)
+        self.save_passed(self.disturbed.len())
+    }
+
+    /// Saves the names of the first `count` disturbed steps, for a later run to skip.
+    fn save_passed(&self, count: usize) -> anyhow::Result<()> {
+        if let (Coverage::Whole, Some(file)) = (self.coverage, env::var_os(PASSED_FILE)) {
+            fs::write(file, self.disturbed[..count].join("\n"))?;
+        }
+        Ok(())
     }
 
     /// Deploys with a fault at the first new step. Returns whether there was one.
@@ -180,8 +211,13 @@ impl Operator {
         let kind = self.next_fault()?;
         let running = self.site.running(self.host)?;
         let fault = Fault { kind, step: ".*", destination };
-        self.site.skip_steps(&self.disturbed)?;
+        let spared = match self.coverage {
+            Coverage::Sample => self.random.random_range(SAMPLE_GAP),
+            Coverage::Whole => 0,
+        };
+        self.site.skip_steps(&self.disturbed, spared)?;
         let ran = self.answering(|| self.site.deploy_with_fault(&place_on(destination), fault))?;
+        self.disturbed = self.site.skipped_steps()?;
 
         let Some(step) = self.site.disturbed_step()? else {
             ran.ok()?;
@@ -313,11 +349,11 @@ impl Operator {
     }
 }
 
-fn save_passed(steps: &[String]) -> anyhow::Result<()> {
-    if let Some(file) = env::var_os(PASSED_FILE) {
-        fs::write(file, steps.join("\n"))?;
+fn seed() -> anyhow::Result<u64> {
+    match env::var("WEFT_DEPLOY_SEED") {
+        Ok(text) if !text.is_empty() => text.parse().context("invalid WEFT_DEPLOY_SEED"),
+        _ => Ok(rand::random()),
     }
-    Ok(())
 }
 
 fn place_on(host: usize) -> String {

@@ -20,7 +20,7 @@ pub(crate) const USE_SSH: &str =
 const OPERATOR: &str = "export DOCKER_CONFIG=/var/lib/ssh-host/docker \
     GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=safe.directory GIT_CONFIG_VALUE_0='*'";
 
-/// Runs a deployment, and signals it if `faults.sh` asks for that. A signal goes to the whole process
+/// Runs a deployment, and signals it if `faults.py` asks for that. A signal goes to the whole process
 /// group, as from a terminal. Before a power cut, the group only freezes.
 const DISTURBED: &str = r#"
 shared=/usr/local/shared
@@ -47,7 +47,7 @@ pub(crate) fn start_ssh(lab: &Lab, dockers: &[Docker], project: &str) -> anyhow:
     let shared = lab.dir().join("shared");
     fs::create_dir(&shared)?;
     fs::set_permissions(&shared, fs::Permissions::from_mode(0o777))?;
-    fs::write(shared.join("faults.sh"), include_str!("faults.sh"))?;
+    fs::write(shared.join("faults.py"), include_str!("faults.py"))?;
 
     dockers.iter().try_for_each(|docker| start_server(lab, docker, project))
 }
@@ -72,7 +72,7 @@ pub(super) struct Fault<'a> {
     /// `kill`, `fail`, `corrupt`, `delay`, the signal `HUP`, `INT` or `TERM`, or `power` to reboot h1
     /// without warning.
     pub(super) kind: &'a str,
-    /// A regular expression for the start of the step's name in `faults.sh`.
+    /// A regular expression for the start of the step's name in `faults.py`.
     pub(super) step: &'a str,
     /// The host that those names call the destination.
     pub(super) destination: usize,
@@ -164,9 +164,21 @@ impl Site {
         self.lab.wait_all_alive(TIMEOUT)
     }
 
-    /// Exempts the steps with these names from faults.
-    pub(super) fn skip_steps(&self, names: &[String]) -> anyhow::Result<()> {
-        Ok(fs::write(self.lab.dir().join("shared/skipped"), names.join("\n"))?)
+    /// Exempts the steps with these names from faults, and also the next `spared` other steps.
+    pub(super) fn skip_steps(&self, names: &[String], spared: u32) -> anyhow::Result<()> {
+        let lines: String = names.iter().map(|name| format!("{name}\n")).collect();
+        for (name, text) in [("skipped", lines), ("spared", spared.to_string())] {
+            let path = self.lab.dir().join("shared").join(name);
+            fs::write(&path, text)?;
+            fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the exempt steps, including those that a deployment has spared.
+    pub(super) fn skipped_steps(&self) -> anyhow::Result<Vec<String>> {
+        let text = fs::read_to_string(self.lab.dir().join("shared/skipped"))?;
+        Ok(text.lines().map(Into::into).collect())
     }
 
     /// Returns the name of the step that the last fault has disturbed.

@@ -78,10 +78,15 @@ impl Stage {
         let launch = self.temporary.path().join("launch.json");
         fs::write(&launch, serde_json::to_vec(&Launch::of(compose)?)?)?;
 
-        // Compose can fetch an included file, and sudo needs the host's name and its own limits.
-        let options = ["--network=host", "--uts=host", "--cap-add=SYS_RESOURCE"].map(String::from);
-        let mounts = self.mounts.iter().map(Mount::option);
-        let mut container = host_tools::command(host, options.into_iter().chain(mounts))?;
+        // Compose can fetch an included file, and sudo needs the host's name.
+        let mut options = vec!["--network=host".to_owned(), "--uts=host".into()];
+        // sudo fails if it cannot apply root's resource limits.
+        if compose.get_program() == "sudo" && can_raise_limits()? {
+            options.push("--cap-add=SYS_RESOURCE".into());
+        }
+        options.extend(self.mounts.iter().map(Mount::option));
+
+        let mut container = host_tools::command(host, options)?;
         container.arg("--launch").arg(launch);
         Ok(container)
     }
@@ -137,6 +142,16 @@ impl Mount {
             escape(&self.target)
         )
     }
+}
+
+/// Returns whether root has `CAP_SYS_RESOURCE`, which it can lack if the host is a container itself.
+fn can_raise_limits() -> anyhow::Result<bool> {
+    const CAP_SYS_RESOURCE: u64 = 1 << 24;
+
+    let status = fs::read_to_string("/proc/self/status")?;
+    let digits = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
+    let capabilities = u64::from_str_radix(digits.unwrap_or_default().trim(), 16)?;
+    Ok(capabilities & CAP_SYS_RESOURCE != 0)
 }
 
 fn relative(name: &str) -> anyhow::Result<PathBuf> {

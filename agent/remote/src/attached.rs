@@ -1,7 +1,7 @@
 //! Runs one command on a host, as the SSH user and with this process's own streams.
 
 use std::{
-    io::{self, Read as _, Write as _},
+    io::{self, Write as _},
     mem,
     process::{Child, ChildStdout},
     thread,
@@ -11,7 +11,7 @@ use anyhow::{bail, ensure};
 
 use super::{
     Disconnected, Shell,
-    login::{Input, Log, Mode, READY, await_ready},
+    login::{Input, Log, Mode, await_ready},
 };
 
 /// The exit code of ssh's own failures.
@@ -29,20 +29,9 @@ pub struct Attached {
 pub struct Exited(pub u8);
 
 impl Attached {
-    /// Logs in, runs `setup`, and starts `command`. `failures` explains the exit codes of `setup`.
-    pub fn start(
-        shell: Shell,
-        setup: &str,
-        command: &str,
-        input: Input,
-        failures: &[(i32, &'static str)],
-    ) -> anyhow::Result<Self> {
-        Self::run(&shell, &format!("{setup}\nprintf {READY}\n{command}"), input, failures)
-    }
-
     /// Logs in and starts `script`, whose output begins after it has printed [`READY`](super::READY).
     /// `failures` explains its exit codes before that.
-    pub fn run(
+    pub fn start(
         shell: &Shell,
         script: &str,
         input: Input,
@@ -71,14 +60,6 @@ impl Attached {
         self.child.stdout.take().expect("stdout is piped, and is taken once")
     }
 
-    /// Returns the command's whole output if it succeeds.
-    pub fn output(mut self) -> anyhow::Result<String> {
-        let mut output = String::new();
-        self.take_output().read_to_string(&mut output)?;
-        self.succeed()?;
-        Ok(output)
-    }
-
     pub fn succeed(self) -> anyhow::Result<()> {
         let code = self.wait()?;
         ensure!(code != SSH_FAILURE, Disconnected);
@@ -98,15 +79,19 @@ impl Attached {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::READY;
 
     #[test]
     fn only_the_commands_output_arrives() {
-        let start = |setup, command| {
-            Attached::start(Shell::local(), setup, command, Input::Pipe, &[(80, "another node")])
+        let start = |script: &str| {
+            Attached::start(&Shell::local(), script, Input::Pipe, &[(80, "another node")])
         };
 
-        assert_eq!(start("echo banner", "echo rows").unwrap().output().unwrap(), "rows\n");
-        assert_eq!(start("", "exit 80").unwrap().wait().unwrap(), 80);
-        assert_eq!(start("exit 80", "").err().unwrap().to_string(), "another node");
+        let mut command = start(&format!("echo banner; printf {READY}; echo rows")).unwrap();
+        assert_eq!(io::read_to_string(command.take_output()).unwrap(), "rows\n");
+        command.succeed().unwrap();
+
+        assert_eq!(start(&format!("printf {READY}; exit 80")).unwrap().wait().unwrap(), 80);
+        assert_eq!(start("exit 80").err().unwrap().to_string(), "another node");
     }
 }

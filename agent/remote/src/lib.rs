@@ -1,10 +1,9 @@
 //! Runs shell scripts on other hosts over SSH, or on this host.
 //!
 //! [`Ssh`] is the option `--ssh`, and gives a [`Shell`] on a host. A shell runs a [`Script`] as
-//! root, keeps a [`Channel`] open for many commands, or runs one command [`Attached`] to the user.
+//! root, starts a program that outlasts a signal, or runs one command [`Attached`] to the user.
 
 mod attached;
-mod channel;
 mod destinations;
 mod login;
 mod account;
@@ -36,7 +35,6 @@ use self::{
 };
 pub use self::{
     attached::{Attached, Exited},
-    channel::{Channel, OnInterrupt, Reply},
     destinations::{Destination, Destinations},
     login::{Input, READY},
 };

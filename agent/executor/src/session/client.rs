@@ -48,7 +48,7 @@ pub fn attach(
     if json.len() <= MAX_INLINE_BYTES {
         let option = format!("--foreground={json}");
         let script = bootstrap::script(&shell, node, Transfer::Impossible, &option)?;
-        match Attached::run(&shell, &script, input, FAILURES) {
+        match Attached::start(&shell, &script, input, FAILURES) {
             Err(error) if error.downcast_ref() == Some(&NEEDS_COPY) => {}
             result => return result,
         }
@@ -62,7 +62,7 @@ pub fn attach(
 
     let script =
         format!("exec {} compose executor --foreground-file {}", quote(&binary), quote(&file));
-    Attached::run(&shell, &script, input, FAILURES)
+    Attached::start(&shell, &script, input, FAILURES)
 }
 
 struct Client {

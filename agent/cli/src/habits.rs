@@ -158,7 +158,7 @@ mod tests {
             ("--socket /run/other compose up -d --build", "`weft compose deploy`"),
             ("--format=json help deploy", "`weft compose deploy`"),
             ("compose -f prod.yaml up", "`weft compose deploy -f FILE`"),
-            ("compose logs web --tail=20", "-- --tail 20`"),
+            ("compose logs web --until=1h", "-- --timestamps`"),
             ("swarm join --token secret 192.0.2.1:2377", "`weft node add HOST`"),
             ("node update --availability drain h2", "`weft drain NODE`"),
             ("run -it alpine sh", "`docker run "),

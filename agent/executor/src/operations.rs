@@ -34,6 +34,8 @@ pub(crate) enum Account<'a> {
     Login,
     /// Root, which cannot use Docker.
     Root,
+    /// Root, for a request that need not wait for the steps of another login.
+    ConcurrentRoot,
     /// Root, unless this directory is on a file server, which can deny root access.
     WriterOf(&'a str),
 }

@@ -74,6 +74,7 @@ requests! {
     compose::Down -> (),
 
     data::ReadRecords -> Vec<Option<String>>,
+    data::PeekRecord -> Option<String>,
     data::WriteRecord -> (),
     data::ProbePaths -> Vec<data::Probe>,
     data::MeasureData -> u64,

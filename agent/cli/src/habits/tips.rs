@@ -346,8 +346,8 @@ pub(crate) const ARGUMENTS: &[Habit] = &[
         tip: "use `weft compose deploy -f FILE`",
     },
     Habit {
-        patterns: &["compose logs -n|--tail|--since|--until|-t|--timestamps"],
-        tip: "put Compose's options after `--`, as in `weft compose logs SERVICE -- --tail 20`",
+        patterns: &["compose logs --until|-t|--timestamps"],
+        tip: "put Compose's options after `--`, as in `weft compose logs SERVICE -- --timestamps`",
     },
     Habit {
         patterns: &["compose ps -a|--all"],

@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 use self::probe::Stores;
 use super::{Account, Operation, step::Step};
 use crate::protocol::data::{
-    Attach, DigestData, FingerprintData, Marker, MeasureData, Probe, ProbePaths, ReadInode,
-    ReadRecords, ReceiveData, RemovePlaceholder, RepairVolume, Retire, SendData, VerifyCopy,
-    WriteRecord,
+    Attach, DigestData, FingerprintData, Marker, MeasureData, PeekRecord, Probe, ProbePaths,
+    ReadInode, ReadRecords, ReceiveData, RemovePlaceholder, RepairVolume, Retire, SendData,
+    VerifyCopy, WriteRecord,
 };
 
 /// Returns the project's store for `path`: a directory that only root may enter, and to which the
@@ -35,6 +35,16 @@ impl Operation for ReadRecords {
 
     fn account(&self) -> Account<'_> {
         Account::Root
+    }
+}
+
+impl Operation for PeekRecord {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Option<String>> {
+        records::read(&records::directory(&step.host.project), &self.name)
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::ConcurrentRoot
     }
 }
 

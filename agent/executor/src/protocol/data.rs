@@ -12,6 +12,12 @@ pub struct ReadRecords {
     pub names: Vec<String>,
 }
 
+/// Reads a record for a command without the lock. It does not wait for a deployment's present step.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct PeekRecord {
+    pub name: String,
+}
+
 /// Replaces a record atomically.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct WriteRecord {

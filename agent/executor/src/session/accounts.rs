@@ -60,7 +60,7 @@ impl Accounts {
             }
 
             let _turn = match account {
-                Account::Login => None,
+                Account::Login | Account::ConcurrentRoot => None,
                 Account::Root | Account::WriterOf(_) => Some(await_earlier_steps(step.host)?),
             };
             serde_json::to_vec(&operation.perform(step)?).context("cannot encode the response")
@@ -87,7 +87,7 @@ impl Accounts {
 fn needs_root(account: &Account<'_>) -> anyhow::Result<bool> {
     match account {
         Account::Login => Ok(false),
-        Account::Root => Ok(true),
+        Account::Root | Account::ConcurrentRoot => Ok(true),
         Account::WriterOf(directory) => Ok(!is_on_file_server(Path::new(directory))?),
     }
 }

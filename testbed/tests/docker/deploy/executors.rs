@@ -58,19 +58,29 @@ fn host_without_a_fitting_weft_gets_one() -> anyhow::Result<()> {
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn second_deployment_waits_for_the_lock() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
-    let gated = "healthcheck: {test: [CMD, ls, /open], interval: 1s, start_period: 1h, start_interval: 1s}";
+    let gated =
+        "healthcheck: {test: [CMD, ls, /open], interval: 1s, start_period: 1h, start_interval: 1s}";
     site.write_project(&format!("services: {{web: {{{IDLE}, {gated}}}}}"))?;
-    site.sh(2, &format!("install -d -o 4321 ../blog; echo 'services: {{web: {{{IDLE}}}}}' >../blog/compose.yaml"))?;
+    site.sh(
+        2,
+        &format!(
+            "install -d -o 4321 ../blog; echo 'services: {{web: {{{IDLE}}}}}' >../blog/compose.yaml"
+        ),
+    )?;
     let in_background = |host, directory: &str| {
         let deploy = "weft compose deploy --force --place web=h2 >/run/deployed 2>&1";
-        site.sh(host, &format!("cd {directory}; ({deploy} && echo done >/run/status) >/dev/null 2>&1 &"))
+        site.sh(
+            host,
+            &format!("cd {directory}; ({deploy} && echo done >/run/status) >/dev/null 2>&1 &"),
+        )
     };
     site.sh(1, "install -d -o 4321 ../blog")?;
 
     // The first deployment holds both locks until its container is healthy.
     in_background(1, ".")?;
     eventually(TIMEOUT, "shop starts", || site.sh(2, "docker exec shop-web-1 true"))?;
-    site.try_sh(2, "cd ../blog; weft compose deploy --force --timeout 2s")?.refused(1, &["shop"])?;
+    site.try_sh(2, "cd ../blog; weft compose deploy --force --timeout 2s")?
+        .refused(1, &["shop"])?;
     in_background(2, "../blog")?;
     eventually(TIMEOUT, "blog waits for shop", || site.sh(2, "grep shop /run/deployed"))?;
 
@@ -82,7 +92,10 @@ fn second_deployment_waits_for_the_lock() -> anyhow::Result<()> {
     }
 
     // The logins have taken their containers and images with them.
-    assert_eq!(site.sh(2, "docker ps -a --format '{{.Names}}' | sort | xargs")?, "blog-web-1 shop-web-1");
+    assert_eq!(
+        site.sh(2, "docker ps -a --format '{{.Names}}' | sort | xargs")?,
+        "blog-web-1 shop-web-1"
+    );
     assert_eq!(site.sh(2, "docker image ls -q weft.invalid/host-tools")?, "");
     site.lab.finish();
     Ok(())

@@ -76,7 +76,9 @@ fn acknowledged_rows_survive_a_sample_of_faults() -> anyhow::Result<()> {
     let seed = seed()?;
     let mut operator = Operator::start(seed, Coverage::Sample)?;
 
-    operator.move_servers().with_context(|| format!("seed {seed}, after {:#?}", operator.events))?;
+    operator
+        .move_servers()
+        .with_context(|| format!("seed {seed}, after {:#?}", operator.events))?;
 
     ensure!(operator.has_cut_power, "seed {seed} has disturbed no copy: {:#?}", operator.events);
     operator.site.lab.finish();

@@ -32,7 +32,11 @@ fn every_host_can_be_inspected_without_the_lock() -> anyhow::Result<()> {
     let line: Value = serde_json::from_str(&locked("logs db --format json")?.ok()?)?;
     assert_eq!(line, json!({"host": "h3", "line": "db-1  | hello"}));
     locked("logs wen")?.refused(1, &["no service wen"])?;
-    locked("restart")?.refused(1, &["another deployment"])?;
+    for option in ["--tail 0", "--since 2100-01-01T00:00:00Z"] {
+        assert_eq!(locked(&format!("logs db {option}"))?.ok()?, "");
+    }
+    site.try_sh(1, "flock /var/lib/weft-compose timeout 15 weft compose restart")?
+        .refused(124, &["waiting for another deployment"])?;
 
     // A quiet log arrives at once, and its reader ends with the command.
     site.sh(1, "weft compose logs -f >/run/followed 2>&1 & echo $! >/run/follower")?;
@@ -47,6 +51,17 @@ fn every_host_can_be_inspected_without_the_lock() -> anyhow::Result<()> {
         "{partial}"
     );
     partial.refused(1, &["h2 is unreachable", "h3 is unreachable"])?;
+
+    // A deployment reaches only h1 and h3, and a step holds root's lock on h3.
+    site.sh(2, "docker compose up -d --no-deps web")?;
+    site.sh(2, "nft 'table inet off { chain in { type filter hook input priority 0; tcp dport 22 reject; }; }'")?;
+    site.try_sh(1, "echo '# edit' >>compose.yaml; weft compose deploy --force")?;
+    site.sh(2, "nft delete table inet off")?;
+    site.sh(3, "flock /var/lib/weft-compose/host.env sleep 1d >/dev/null 2>&1 &")?;
+    let table = site.sh(1, "timeout 60 weft compose ps")?;
+    let image = site.sh(2, "docker image ls -q weft-test")?;
+    let marked: Vec<_> = table.lines().filter(|row| row.contains("missed the last")).collect();
+    ensure!(matches!(marked[..], [row] if row.contains(" h2 ") && row.contains(&image)), "{table}");
     site.lab.finish();
     Ok(())
 }
@@ -63,19 +78,26 @@ fn exec_keeps_its_streams_and_status() -> anyhow::Result<()> {
         weft compose exec -T db sh -c 'cat >/data/dump' </run/dump
         weft compose exec db cat /data/dump | cmp - /run/dump",
     )?;
-    for service in ["db", "web"] {
+    // A long argument takes a second login, and can have any bytes.
+    let long = r#"weft compose exec db sh -c 'echo -n "$0"' "$(printf '\351%0100000d' 0)" | wc -c"#;
+    assert_eq!(site.sh(1, long)?, "100001");
+
+    let choice = "weft: web has 2 replicas; using replica 1 on h1\n";
+    for (service, notice) in [("db", ""), ("web", choice)] {
         let ran = site.try_sh(
             1,
             &format!("weft compose exec -u 7 {service} sh -c 'id -u; echo error >&2; exit 42'"),
         )?;
-        assert_eq!((ran.code, ran.stdout.as_str(), ran.stderr.as_str()), (42, "7\n", "error\n"));
+        assert_eq!((ran.code, ran.stdout.as_str()), (42, "7\n"));
+        assert_eq!(ran.stderr, format!("{notice}error\n"));
 
         let on_terminal = |option| {
             site.sh(1, &format!("script -qec 'weft compose exec {option} {service} tty' /dev/null"))
         };
         let terminal = on_terminal("")?;
+        let last_line = terminal.lines().last().unwrap_or_default();
         ensure!(
-            terminal.trim_start_matches(['\0', '^', '@']).starts_with("/dev/pts/"),
+            last_line.trim_start_matches(['\0', '^', '@']).starts_with("/dev/pts/"),
             "{terminal:?}"
         );
         ensure!(on_terminal("-T").is_err(), "-T has given {service} a terminal");

@@ -1,13 +1,16 @@
 //! `weft compose exec`.
 
-use std::io::{self, IsTerminal as _, Read as _};
+use std::{
+    ffi::OsString,
+    io::{self, IsTerminal as _, Read as _},
+};
 
 use anyhow::{bail, ensure};
 use clap::Args;
 use weft_api::client::Client;
 use weft_executor::protocol::system::{Foreground, ForegroundVerb};
 use weft_remote::{Attached, Exited, Input};
-use weft_terminal::output::Output;
+use weft_terminal::output::{self, Output};
 
 use super::{Failures, Installation, Target};
 use crate::read::hosts::Host;
@@ -17,7 +20,8 @@ const OPTIONS_WITH_VALUE: [&str; 7] = ["--env", "--index", "--user", "--workdir"
 
 /// Run a command in a service's container, on whichever host has it
 ///
-/// Keeps the terminal, the standard streams and the command's exit status.
+/// Keeps the terminal, the standard streams and the command's exit status. If the service has several
+/// replicas, names the chosen one on standard error.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft compose exec -u postgres db psql
@@ -35,12 +39,15 @@ pub(crate) struct Exec {
     /// Any other options of `docker compose exec`, followed by the service and the command
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     #[arg(value_name = "SERVICE COMMAND")]
-    words: Vec<String>,
+    words: Vec<OsString>,
 }
 
 impl Exec {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let (options, service) = split(&self.words)?;
+        // Only the command's own words can have any bytes.
+        let words: Vec<String> =
+            self.words.iter().map(|word| word.to_string_lossy().into()).collect();
+        let (options, service) = split(&words)?;
         let installation =
             Installation::load(agent, &self.target, std::slice::from_ref(service)).await?;
 
@@ -52,7 +59,7 @@ impl Exec {
         if input == Input::Own {
             arguments.push("-T".into());
         }
-        arguments.extend(self.words.iter().map(Into::into));
+        arguments.extend(self.words.iter().cloned());
         let call = Foreground {
             project: installation.project.name.clone(),
             verb: ForegroundVerb::Exec,
@@ -60,14 +67,24 @@ impl Exec {
         };
 
         let mut failures = Failures::default();
-        for host in self.candidates(&installation, service)? {
+        let hosts = self.candidates(&installation, service)?;
+        for host in &hosts {
+            let announce = || {
+                if let Some(choice) = describe_choice(service, options, host, &hosts) {
+                    output::report(choice);
+                }
+            };
+
             if installation.is_here(host.id) {
+                failures.warn();
+                announce();
                 match weft_executor::run_here(&call)? {}
             }
             if let Some(command) =
                 failures.note(&host.name, installation.attach(host, &call, input))
             {
                 failures.warn();
+                announce();
                 return relay(command, out);
             }
         }
@@ -116,6 +133,39 @@ fn split(words: &[String]) -> anyhow::Result<(&[String], &String)> {
         Some([service, _command, ..]) => Ok((&words[..position], service)),
         _ => bail!("name a service and a command, as in `weft compose exec web sh`"),
     }
+}
+
+/// Names the replica on `chosen` that Compose uses, unless the `candidates` have no other.
+fn describe_choice(
+    service: &str,
+    options: &[String],
+    chosen: &Host,
+    candidates: &[&Host],
+) -> Option<String> {
+    let numbers = |host: &Host| -> Vec<u32> {
+        let running = host.containers_of(service).filter(|container| container.is_running());
+        running.map(|container| replica_number(&container.name)).collect()
+    };
+    let count: usize = candidates.iter().map(|host| numbers(host).len()).sum();
+    if count < 2 {
+        return None;
+    }
+
+    // Without `--index`, Compose takes the lowest number.
+    let lowest = numbers(chosen).into_iter().min().unwrap_or(1).to_string();
+    let number = index_in(options).unwrap_or(&lowest);
+    Some(format!("{service} has {count} replicas; using replica {number} on {}", chosen.name))
+}
+
+/// A container with a `container_name` has no number, and is its host's only replica.
+fn replica_number(name: &str) -> u32 {
+    name.rsplit(['-', '_']).next().and_then(|digits| digits.parse().ok()).unwrap_or(1)
+}
+
+fn index_in(options: &[String]) -> Option<&str> {
+    let position = options.iter().rposition(|option| option.starts_with("--index"))?;
+    let separate = options.get(position + 1).map(String::as_str);
+    options[position].strip_prefix("--index=").or(separate)
 }
 
 /// Copies the command's output, and ends with its exit status.

@@ -26,7 +26,7 @@ const QUEUED_LINES: usize = 1024;
 #[command(mut_arg("file", |file| file.short(None)))]
 #[command(after_help = "Examples:
   weft compose logs db
-  weft compose logs -f web -- --tail 20")]
+  weft compose logs -f web --tail 20")]
 pub(crate) struct Logs {
     /// Print only the logs of these services (default: all)
     #[arg(value_name = "SERVICE")]
@@ -34,9 +34,15 @@ pub(crate) struct Logs {
     /// Keep printing new lines
     #[arg(long, short)]
     follow: bool,
+    /// Print only this many of each container's last lines, or `all`
+    #[arg(long, short = 'n', value_name = "LINES")]
+    tail: Option<String>,
+    /// Print only the lines since a time, such as 2027-01-02T13:00:00Z, or of the last period, such as 10m
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
     #[command(flatten)]
     target: Target,
-    /// Options for `docker compose logs`, such as --tail or --since
+    /// Other options for `docker compose logs`, such as --timestamps
     #[arg(last = true, value_name = "COMPOSE_OPTION")]
     options: Vec<String>,
 }
@@ -52,6 +58,12 @@ impl Logs {
         let mut arguments = Vec::new();
         if self.follow {
             arguments.push("--follow".into());
+        }
+        if let Some(lines) = &self.tail {
+            arguments.push(format!("--tail={lines}").into());
+        }
+        if let Some(time) = &self.since {
+            arguments.push(format!("--since={time}").into());
         }
         arguments.extend(self.options.iter().chain(&self.services).map(Into::into));
         let call = Foreground {

@@ -2,16 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
 use weft_api::client::Client;
-use weft_executor::protocol::docker::ListContainers;
+use weft_executor::protocol::{data::PeekRecord, docker::ListContainers};
 use weft_terminal::{duration, output::Output};
 
 use super::{Failures, Installation, Target};
 use crate::{
     deploy::{
-        facts::container::Container,
+        connections::in_parallel,
+        facts::{
+            container::Container,
+            records::{DEPLOYMENT, DeploymentRecord},
+        },
         observe::read_traffic,
         plan::{backends::Backends, health::State},
     },
@@ -21,6 +26,7 @@ use crate::{
 /// List a project's containers on all of its hosts
 ///
 /// Also lists the stopped containers, and each service that lacks a container on one of its hosts.
+/// Marks each container that has missed the last deployment.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft compose ps
@@ -39,6 +45,9 @@ struct Row {
     host: String,
     container: Option<String>,
     image: Option<String>,
+    image_id: Option<String>,
+    /// Whether the last deployment has not reached the container's host.
+    missed_deployment: bool,
     /// Docker's state, or `unknown` on an unreachable host. Without a container, it is `inactive`
     /// for a service with a profile, and otherwise `missing`.
     state: String,
@@ -51,44 +60,76 @@ impl Ps {
         let installation = Installation::load(agent, &self.target, &self.services).await?;
         let backends = Backends::new(&installation.project, read_traffic(agent).await?);
 
+        // This host may have no container, but its record can still be the newest.
+        let mut hosts = installation.hosts();
+        if !hosts.iter().any(|host| installation.is_here(host.id)) {
+            hosts.insert(0, &installation.state.hosts[0]);
+        }
+        let results = in_parallel(&hosts, |host| Listing::read(&installation, host));
+        let last_revision = results.iter().flatten().map(|listing| listing.revision).max();
+
         let mut failures = Failures::default();
         let mut rows = Vec::new();
-        for host in installation.hosts() {
-            let containers = failures.note(&host.name, list(&installation, host));
+        for (host, result) in hosts.into_iter().zip(results) {
+            let listing = failures.note(&host.name, result);
             for service in &installation.services {
-                let mut own: Vec<_> = containers.iter().flatten().collect();
-                own.retain(|container| container.service() == service);
-                rows.extend(own.iter().map(|container| Row::of(container, host, &backends)));
+                let Some(listing) = &listing else {
+                    if installation.places(service, host.id)
+                        || host.containers_of(service).next().is_some()
+                    {
+                        rows.push(Row::without_container(service, host, "unknown"));
+                    }
+                    continue;
+                };
 
-                let is_expected = installation.places(service, host.id)
-                    || (containers.is_none() && host.containers_of(service).next().is_some());
-                if own.is_empty() && is_expected {
-                    let settings = installation.project.services.get(service);
-                    let has_profile =
-                        settings.is_some_and(|settings| !settings.profiles.is_empty());
-                    let state = match (&containers, has_profile) {
-                        (None, _) => "unknown",
-                        (Some(_), true) => "inactive",
-                        (Some(_), false) => "missing",
-                    };
+                let mut replicas = listing.replicas_of(service).peekable();
+                if replicas.peek().is_none() && installation.places(service, host.id) {
+                    let has_profile = !installation.project.services[service].profiles.is_empty();
+                    let state = if has_profile { "inactive" } else { "missing" };
                     rows.push(Row::without_container(service, host, state));
+                }
+                for container in replicas {
+                    let missed_deployment = Some(listing.revision) < last_revision;
+                    rows.push(Row { missed_deployment, ..Row::of(container, host, &backends) });
                 }
             }
         }
 
         rows.sort_by_key(|row| (row.service.clone(), row.host.clone(), row.container.clone()));
-        out.show_all(&rows, ["SERVICE", "HOST", "CONTAINER", "IMAGE", "STATUS"], Row::cells)?;
+        let titles = ["SERVICE", "HOST", "CONTAINER", "IMAGE", "IMAGE ID", "STATUS"];
+        out.show_all(&rows, titles, Row::cells)?;
         failures.into_result()
     }
 }
 
-fn list(installation: &Installation<'_>, host: &Host) -> anyhow::Result<Vec<Container>> {
-    let project = &installation.project.name;
-    let connection = weft_executor::connect(installation.shell(host)?, host.id, project)?;
-    let mut containers =
-        Container::parse_all(connection.call(ListContainers { project: Some(project.clone()) })?)?;
-    containers.retain(|container| container.belongs_to(project));
-    Ok(containers)
+/// The project on one host.
+struct Listing {
+    containers: Vec<Container>,
+    /// The number of the last deployment that has reached the host.
+    revision: u64,
+}
+
+impl Listing {
+    fn read(installation: &Installation<'_>, host: &Host) -> anyhow::Result<Self> {
+        let project = &installation.project.name;
+        let connection = weft_executor::connect(installation.shell(host)?, host.id, project)?;
+
+        let listed = connection.call(ListContainers { project: Some(project.clone()) })?;
+        let mut containers = Container::parse_all(listed)?;
+        containers.retain(|container| container.belongs_to(project));
+
+        let record = match connection.call(PeekRecord { name: DEPLOYMENT.into() })? {
+            Some(json) => {
+                serde_json::from_str(&json).context("cannot read the deployment's record")?
+            }
+            None => DeploymentRecord::default(),
+        };
+        Ok(Self { containers, revision: record.revision })
+    }
+
+    fn replicas_of(&self, service: &str) -> impl Iterator<Item = &Container> {
+        self.containers.iter().filter(move |container| container.service() == service)
+    }
 }
 
 impl Row {
@@ -109,6 +150,8 @@ impl Row {
             host: host.name.clone(),
             container: Some(container.name().into()),
             image: Some(container.tag.clone()),
+            image_id: Some(container.image.clone()),
+            missed_deployment: false,
             state: container.state.status.clone(),
             status,
         }
@@ -120,14 +163,29 @@ impl Row {
             host: host.name.clone(),
             container: None,
             image: None,
+            image_id: None,
+            missed_deployment: false,
             state: state.into(),
             status: state.into(),
         }
     }
 
-    fn cells(&self) -> [String; 5] {
-        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
-        let Self { service, host, container, image, status, .. } = self;
-        [service.clone(), host.clone(), or_dash(container), or_dash(image), status.clone()]
+    fn cells(&self) -> [String; 6] {
+        let or_dash = |text: Option<&str>| text.unwrap_or("-").to_owned();
+        let mark = if self.missed_deployment { "; missed the last deployment" } else { "" };
+        [
+            self.service.clone(),
+            self.host.clone(),
+            or_dash(self.container.as_deref()),
+            or_dash(self.image.as_deref()),
+            or_dash(self.image_id.as_deref().map(short_id)),
+            format!("{}{mark}", self.status),
+        ]
     }
+}
+
+/// Returns an ID as `docker image ls` prints it.
+fn short_id(id: &str) -> &str {
+    let digits = id.trim_start_matches("sha256:");
+    digits.get(..12).unwrap_or(digits)
 }

@@ -107,7 +107,10 @@ pub(crate) fn after_change(
     if container.state.health.is_some() {
         match container.probe_since(changed) {
             None => {
-                return Some(Health::new(State::Starting, "has not been probed with its new files"));
+                return Some(Health::new(
+                    State::Starting,
+                    "has not been probed with its new files",
+                ));
             }
             Some(false) => {
                 return Some(Health::new(

@@ -3,7 +3,7 @@
 //! Compose creates the project's networks with weft's driver under their own names, so the settings
 //! in the original files keep applying. [`text`] explains how each host selects its own services.
 
-mod encryption;
+pub(super) mod encryption;
 pub(super) mod text;
 mod limits;
 pub(super) mod settings;
@@ -26,6 +26,8 @@ pub(crate) struct Rendered<'a> {
     pub(crate) layout: Layout<'a>,
     pub(crate) files: Vec<NewFile>,
     pub(crate) outcome: Outcome,
+    /// The input of [`encryption::check_tunnels`], which can still refuse the placement.
+    pub(crate) tunnel_faults: Vec<String>,
 }
 
 /// Returns the files for a placement, and the advice on its effects.
@@ -39,11 +41,11 @@ pub(crate) async fn render<'a>(
     let detours = encryption::find_detours(agent, placement).await?;
     let encrypts_new = encryption::needs_option(placement.layout, &detours);
     let layout = Layout { encrypts_new, ..placement.layout.clone() };
-    let broken_tunnels = encryption::check_tunnels(agent, &layout, placement).await?;
+    let tunnel_faults = encryption::find_faults(agent, &layout, placement).await?;
     verify(program, files, &layout, record)?;
 
     let mut outcome = whole_project(program, &layout, record)?;
-    outcome.advice.extend(broken_tunnels);
+    outcome.advice.extend(encryption::broken_tunnels(&layout, &tunnel_faults));
     outcome.advice.extend(encryption::unusable_detours(&layout, &detours));
     outcome.advice.extend(notes::all(placement, &files.directory()?));
     if placement.earlier.record.is_none() {
@@ -51,7 +53,7 @@ pub(crate) async fn render<'a>(
         outcome.advice.extend(recreated.map(|advice| advice.relevant(Relevance::Never)));
     }
 
-    Ok(Rendered { files: texts(files, &layout, record)?, layout, outcome })
+    Ok(Rendered { files: texts(files, &layout, record)?, layout, outcome, tunnel_faults })
 }
 
 /// Renders the file that selects each host's services, followed by the override that includes it.

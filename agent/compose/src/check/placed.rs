@@ -48,6 +48,7 @@ pub(super) async fn write(
     check_running_data(&placement, &deploy)?;
 
     let rendered = write::render(agent, program, files, &placement).await?;
+    write::encryption::check_tunnels(&rendered.layout, &placement, &rendered.tunnel_faults)?;
     NewFile::write_all(&rendered.files)?;
     let mut outcome = rendered.outcome;
 

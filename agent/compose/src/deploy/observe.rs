@@ -67,7 +67,7 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
 
     activities.begin("reading the project");
     let files = source::find_files(&mut program)?;
-    let source = source::read(agent, &program, &files).await?;
+    let mut source = source::read(agent, &program, &files).await?;
     Scope::new(&source.project, &options.services)?;
     let workspace = workspace::read(&program, &files, &source.project)?;
     let git = workspace::open_git(&workspace.directory);
@@ -78,13 +78,17 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
     let mut connections = Connections::default();
     let mut fleet = hosts::connect_here(&access, members, workspace, &mut connections)?;
 
+    placement::enable_named(&mut source.state.disabled, &options, fleet.local());
     let layout = source.layout();
     let placement = placement::place(&layout, &source.earlier, &options, fleet.local())?;
     let (review, with_settings) = source::review(agent, &program, &files, &placement).await?;
 
+    guards::check_tunnels(&placement, &review)?;
+
     activities.begin("logging in to the hosts");
     let involved = placement::involved_hosts(&placement, fleet.local());
     hosts::connect(&access, members, &involved, &mut fleet, &mut connections)?;
+    guards::check_versions(&fleet)?;
     guards::check_unreachable(&placement, &fleet)?;
 
     activities.begin("locating the data");

@@ -40,7 +40,7 @@ use super::{
     plan::guards,
 };
 use crate::{
-    place::{installation, layout::Layout, placement::Earlier},
+    place::{drift, installation, layout::Layout, placement::Earlier},
     read::{
         files::Files,
         host_state::HostState,
@@ -95,6 +95,11 @@ impl<'a> Installation<'a> {
         // The override belongs to another installation if `-p` has changed the name.
         let mut earlier = Earlier::read(&files);
         earlier.record.take_if(|record| record.project != project.name);
+        if files.earlier().is_empty()
+            && let Some(advice) = drift::missing_override(&project, &state)
+        {
+            output::warn(format_args!("{}; {}", advice.problem, advice.remedy));
+        }
         let foreign = earlier.foreign(&Layout::new(&project, &state, files.earlier()));
 
         let mut installation = Self {

@@ -165,6 +165,15 @@ impl<'a> Placement<'a> {
         self.dormant.contains(service)
     }
 
+    /// Returns whether none of `nodes` has left the cluster.
+    pub(crate) fn has_only_members(&self, nodes: &Nodes) -> bool {
+        nodes.iter().all(|id| self.hosts.iter().any(|host| host.id == *id))
+    }
+
+    pub(crate) fn are_grouped(&self, service: &str, other: &str) -> bool {
+        self.groups.iter().any(|group| group.contains(service) && group.contains(other))
+    }
+
     /// Returns whether the override already has this placement.
     pub(crate) fn is_unchanged(&self) -> bool {
         self.earlier.record.as_ref().is_some_and(|record| record.services == self.record.services)

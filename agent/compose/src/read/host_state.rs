@@ -158,11 +158,11 @@ impl HostState {
     }
 
     /// Returns the dormant services: those whose profiles are off, which have no container, and
-    /// which no other service starts as its dependency.
+    /// which no other service starts as its dependency. A container that has never started does
+    /// not count, because a deployment creates one to move a service's volumes.
     pub(crate) fn dormant<'a>(&self, project: &'a Project) -> BTreeSet<&'a str> {
         let may_start = |name: &str| {
-            !self.disabled.contains(name)
-                || self.hosts.iter().any(|host| host.containers_of(name).next().is_some())
+            !self.disabled.contains(name) || self.hosts.iter().any(|host| host.has_run(name))
         };
 
         let mut dormant: BTreeSet<_> = project.service_names().collect_tree();

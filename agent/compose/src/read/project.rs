@@ -64,6 +64,7 @@ pub(crate) struct Service {
     pub(crate) deploy: Value,
     pub(crate) gpus: Value,
     pub(crate) runtime: Option<String>,
+    pub(crate) security_opt: Vec<String>,
     pub(crate) use_api_socket: bool,
     pub(crate) extra_hosts: Value,
     pub(crate) logging: Value,
@@ -447,6 +448,13 @@ impl Service {
     /// Returns the services whose namespaces this one uses.
     pub(crate) fn namespace_owners(&self) -> impl Iterator<Item = &str> {
         self.namespaces().filter_map(|mode| mode.strip_prefix("service:"))
+    }
+
+    /// Returns the seccomp profile that Compose reads, which can be relative to the project.
+    pub(crate) fn seccomp_profile(&self) -> Option<&str> {
+        let mut options = self.security_opt.iter().filter_map(|text| text.strip_prefix("seccomp"));
+        let profile = options.find_map(|rest| rest.strip_prefix(['=', ':']));
+        profile.filter(|name| !matches!(*name, "unconfined" | "builtin"))
     }
 
     /// Returns the services that Compose starts together with this one.

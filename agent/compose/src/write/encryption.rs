@@ -80,44 +80,49 @@ pub(super) fn needs_option(layout: &Layout<'_>, detours: &Detours<'_>) -> bool {
         || detours.keys().any(is_candidate)
 }
 
-/// Tests the tunnels between the reachable hosts of the project's encrypted networks.
-///
-/// A broken tunnel is an error if a network is new or the placement changes. Otherwise it is only
-/// returned as advice, so that it does not block a release of the running project.
-pub(super) async fn check_tunnels(
+/// Tests the tunnels between the hosts of the project's encrypted networks, and describes those that
+/// fail. Ignores unreachable hosts, because `notes::all` already reports them.
+pub(super) async fn find_faults(
     agent: &Client,
     layout: &Layout<'_>,
     placement: &Placement<'_>,
-) -> anyhow::Result<Option<Advice>> {
-    let mut services = Vec::new();
-    let mut new_networks = Vec::new();
-    for (key, network) in &layout.project.networks {
-        let members = layout.project.members(key);
-        if members.is_empty() || !layout.spans_hosts(key) || !will_encrypt(layout, key) {
-            continue;
-        }
-
-        services.extend(members);
-        if !network.external && layout.state.in_cluster(network).is_none() {
-            new_networks.push(key.as_str());
-        }
-    }
-    services.sort_unstable();
-    services.dedup();
-
-    let nodes = hosts_of(&services, &placement.record);
+) -> anyhow::Result<Vec<String>> {
+    let nodes = hosts_of(&encrypted_services(layout), &placement.record);
     if nodes.is_empty() {
-        return Ok(None);
+        return Ok(Vec::new());
     }
-    // Ignore unreachable hosts, because `notes::all` already reports them.
-    let faults = test_tunnels(agent, TunnelScope::Nodes(nodes.into_iter().collect())).await?.faults;
+    Ok(test_tunnels(agent, TunnelScope::Nodes(nodes.into_iter().collect())).await?.faults)
+}
+
+/// Reports the `faults` of the tunnels.
+pub(super) fn broken_tunnels(layout: &Layout<'_>, faults: &[String]) -> Option<Advice> {
     if faults.is_empty() {
-        return Ok(None);
+        return None;
     }
 
     let problem =
         format!("the project's hosts cannot exchange encrypted traffic: {}", faults.join("; "));
     let remedy = "fix that, for example in the hosts' firewalls";
+    let advice = Advice::problem("unsupported", &encrypted_services(layout), problem, remedy);
+    Some(advice.relevant(Relevance::Disconnected))
+}
+
+/// Fails if a tunnel is broken, and a network is new or the placement changes. A broken tunnel does
+/// not block a release of the running project.
+pub(crate) fn check_tunnels(
+    layout: &Layout<'_>,
+    placement: &Placement<'_>,
+    faults: &[String],
+) -> anyhow::Result<()> {
+    let Some(Advice { problem, remedy, .. }) = broken_tunnels(layout, faults) else {
+        return Ok(());
+    };
+
+    let mut new_networks = encrypted_networks(layout);
+    new_networks.retain(|key| {
+        let network = &layout.project.networks[*key];
+        !network.external && layout.state.in_cluster(network).is_none()
+    });
     ensure!(
         new_networks.is_empty(),
         "{problem}; {remedy}, or choose clear text with `driver_opts: {{encrypted: \"false\"}}` on \
@@ -128,9 +133,24 @@ pub(super) async fn check_tunnels(
         placement.is_unchanged(),
         "{problem}; {remedy}, or move the project to a new network with --encrypted=false"
     );
+    Ok(())
+}
 
-    let advice = Advice::problem("unsupported", &services, problem, remedy);
-    Ok(Some(advice.relevant(Relevance::Disconnected)))
+/// Returns the keys of the encrypted networks that are in use.
+fn encrypted_networks<'a>(layout: &Layout<'a>) -> Vec<&'a str> {
+    let mut keys: Vec<_> = layout.project.networks.keys().map(String::as_str).collect();
+    keys.retain(|key| {
+        let is_used = !layout.project.members(key).is_empty();
+        is_used && layout.spans_hosts(key) && will_encrypt(layout, key)
+    });
+    keys
+}
+
+fn encrypted_services<'a>(layout: &Layout<'a>) -> Vec<&'a str> {
+    let keys = encrypted_networks(layout);
+    layout
+        .project
+        .services_where(|_, service| keys.iter().any(|key| service.networks.contains_key(*key)))
 }
 
 fn hosts_of(services: &[&str], record: &Record) -> Nodes {

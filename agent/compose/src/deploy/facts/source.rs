@@ -28,6 +28,8 @@ pub(crate) struct Source {
 pub(crate) struct Review {
     /// Whether the override must encrypt the new networks.
     pub(crate) encrypts_new: bool,
+    /// The tunnels that fail between the hosts of the encrypted networks.
+    pub(crate) tunnel_faults: Vec<String>,
     pub(crate) findings: Vec<Finding>,
 }
 

@@ -1,6 +1,6 @@
 //! Logs in to the hosts, and reads their containers and records.
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use serde::de::DeserializeOwned;
 use weft_executor::{
     Connection,
@@ -26,11 +26,9 @@ use crate::{
             workspace::Workspace,
         },
     },
-    read::{hosts::Host as Member, program::release, record::Nodes},
+    read::{hosts::Host as Member, record::Nodes},
 };
 
-/// The oldest Compose version that supports everything in the override.
-const MIN_COMPOSE: &str = "2.26";
 /// The number of logins that begin at the same time. A jump host drops more than ten.
 const MAX_PARALLEL_LOGINS: usize = 8;
 
@@ -114,14 +112,6 @@ fn inspect(
     here: NodeId,
 ) -> anyhow::Result<Host> {
     let Inspection { system, containers, volumes, networks } = connection.call(InspectHost)?;
-    // A version below 1.0 counts as unknown, and is accepted.
-    let too_old = [1, 0, 0]..release(MIN_COMPOSE);
-    let version = &system.compose_version;
-    ensure!(
-        !too_old.contains(&release(version)),
-        "it has Compose {version}; install {MIN_COMPOSE} or later"
-    );
-
     let names =
         [records::DEPLOYMENT, records::DATA, records::FILES, records::IMAGES, records::MOUNTS];
     let mut texts =

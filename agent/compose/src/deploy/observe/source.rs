@@ -69,6 +69,10 @@ pub(super) async fn review(
     }
 
     let findings = advice.into_iter().map(Finding::new).collect();
-    let review = Review { encrypts_new: rendered.layout.encrypts_new, findings };
+    let review = Review {
+        encrypts_new: rendered.layout.encrypts_new,
+        tunnel_faults: rendered.tunnel_faults,
+        findings,
+    };
     Ok((review, program.merging(&settings::text(&rendered.layout))))
 }

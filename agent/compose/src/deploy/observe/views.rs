@@ -75,6 +75,9 @@ fn load(program: &Program, workspace: &Workspace, root: &Path) -> anyhow::Result
         variable_files.extend(env_files(&unmirrored(unresolved)?));
     }
     let mut inputs = inputs::find(workspace)?;
+    for profile in project.services.values().filter_map(|service| service.seccomp_profile()) {
+        inputs.extend(workspace.inside(&normalise(&workspace.directory.join(profile))));
+    }
     inputs.extend(variable_files.iter().filter_map(|file| workspace.inside(file)));
 
     let definitions = [&project.secrets, &project.configs].into_iter().filter_map(Value::as_object);

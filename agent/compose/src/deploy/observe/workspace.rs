@@ -158,9 +158,9 @@ pub(crate) fn refuse_shell_variables(program: &Program) -> anyhow::Result<()> {
         .collect();
     let mut in_use = variables_in_use(program, &configuration(program, &[]), &names);
 
-    // Check these two variables directly. Unsetting them never changes the configuration above,
-    // because `configuration` names the files explicitly and enables all profiles.
-    for name in ["COMPOSE_FILE", "COMPOSE_PROFILES"] {
+    // Check these variables directly. Unsetting them never changes the configuration above, which
+    // comes from named files, has all profiles, and lacks the names of images and containers.
+    for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_COMPATIBILITY"] {
         if env::var_os(name).is_some_and(|value| !value.is_empty()) && !in_use.contains(&name) {
             in_use.push(name);
         }

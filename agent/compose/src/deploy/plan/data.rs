@@ -129,7 +129,9 @@ impl Transfer {
 /// Returns the paths that a host has recorded as data, and that a service now mounts as one of the
 /// project's files.
 fn former_data(placement: &Placement<'_>, items: &[Surveyed], fleet: &Fleet) -> Vec<Item> {
-    let mounts = placement.layout.project.services.values().flat_map(|service| &service.volumes);
+    let active =
+        placement.layout.project.services().filter(|(name, _)| !placement.is_dormant(name));
+    let mounts = active.flat_map(|(_, service)| &service.volumes);
     let mounted: Paths = mounts
         .filter_map(|mount| {
             fleet.workspace.inside(mount.source.as_ref()).filter(|_| mount.is_bind())

@@ -39,6 +39,8 @@ impl<'a> Deployment<'a> {
     /// Returns the plan for `placement`, or the reason to refuse it.
     pub(crate) fn plan(facts: &'a Facts, placement: &'a Placement<'a>) -> anyhow::Result<Self> {
         let Facts { fleet, views, .. } = facts;
+        guards::check_tunnels(placement, &facts.review)?;
+        guards::check_versions(fleet)?;
         guards::check_unreachable(placement, fleet)?;
         guards::check_placements(placement, fleet)?;
         let release = Release::plan(facts, placement)?;

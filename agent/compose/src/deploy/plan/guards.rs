@@ -1,17 +1,26 @@
-//! Refuses a deployment that would undo another one, or that needs an unreachable host.
+//! Refuses a deployment that would undo another one, or that needs an unusable host.
 //!
 //! A placement assigns each service to hosts, and every host has a copy of it in its override file.
 //! Each host also records the number of the last deployment that it took part in (`revision`), and
 //! the placements that were deployed (`history`).
 
 use anyhow::{bail, ensure};
+use weft_model::CollectTree as _;
 use weft_shell::command;
 
 use crate::{
-    deploy::facts::{fleet::Fleet, host::Host, records::Assignment},
-    place::{placement::Placement, volumes},
-    read::{hosts, record::Record},
+    deploy::facts::{fleet::Fleet, host::Host, records::Assignment, source::Review},
+    place::{layout::Layout, placement::Placement, volumes},
+    read::{
+        hosts,
+        program::release,
+        record::{Nodes, Record},
+    },
+    write::encryption,
 };
+
+/// The oldest Compose version that supports everything in the override.
+const MIN_COMPOSE: &str = "2.26";
 
 /// The placement in a host's override.
 struct Installed {
@@ -41,8 +50,20 @@ pub(crate) fn check_placements(placement: &Placement<'_>, fleet: &Fleet) -> anyh
             continue;
         }
 
+        if !is_newer(&remote, host, local.as_ref(), fleet.local()) {
+            continue;
+        }
         ensure!(
-            !is_newer(&remote, host, local.as_ref(), fleet.local()),
+            local.is_some(),
+            "{} is missing from this directory, but is on {}; restore it and {}, for example with \
+             `git stash pop`, or copy both from {} on {}",
+            workspace.override_name,
+            fleet.names(&hosts_with_override(fleet)),
+            workspace.selection_name,
+            host.directory,
+            host.name
+        );
+        bail!(
             "{} has a newer placement; run this command there, or copy {} and {} from its directory {}",
             host.name,
             workspace.override_name,
@@ -51,6 +72,41 @@ pub(crate) fn check_placements(placement: &Placement<'_>, fleet: &Fleet) -> anyh
         );
     }
     Ok(())
+}
+
+/// Describes a missing override that this deployment can write again, without changing the placement
+/// by accident.
+pub(crate) fn missing_override(placement: &Placement<'_>, fleet: &Fleet) -> Option<String> {
+    let holders = hosts_with_override(fleet);
+    let was_deployed = !holders.is_empty() || has_deployed(fleet.local());
+    if placement.earlier.record.is_some() || !was_deployed {
+        return None;
+    }
+
+    let others = match holders.len() {
+        0 => "and on every other host".into(),
+        _ => format!("but is on {}", fleet.names(&holders)),
+    };
+    Some(format!(
+        "{} is missing from this directory, {others}. weft will write it again, from where the \
+         containers and the data are.",
+        fleet.workspace.override_name
+    ))
+}
+
+/// Returns whether a deployment has left an override in the host's present directory.
+pub(super) fn has_deployed(host: &Host) -> bool {
+    let record = &host.deployment;
+    !record.history.is_empty()
+        && record.pending.is_none()
+        && record.directory.as_ref() == Some(&host.directory)
+}
+
+fn hosts_with_override(fleet: &Fleet) -> Nodes {
+    let has_record = |host: &&Host| {
+        host.override_file.as_ref().is_some_and(|file| Record::parse(&file.text).is_some())
+    };
+    fleet.others().filter(has_record).map(|host| host.id).collect_tree()
 }
 
 /// Returns whether the operator has named each service whose hosts differ from the installed ones.
@@ -115,7 +171,8 @@ pub(crate) fn check_unreachable(placement: &Placement<'_>, fleet: &Fleet) -> any
         for host in
             placement.lost(name).into_iter().filter(|host| fleet.unreachable.contains(&host.id))
         {
-            let are_volumes_known = service.has_image || host.part.docker;
+            let are_volumes_known =
+                service.has_image || host.part.docker || placement.is_dormant(name);
             let may_have_data = volumes::has_data(placement.layout, name) || !are_volumes_known;
             ensure!(
                 !may_have_data,
@@ -137,6 +194,25 @@ pub(crate) fn check_unreachable(placement: &Placement<'_>, fleet: &Fleet) -> any
         }
     }
     Ok(())
+}
+
+pub(crate) fn check_versions(fleet: &Fleet) -> anyhow::Result<()> {
+    // A version below 1.0 counts as unknown, and is accepted.
+    let too_old = [1, 0, 0]..release(MIN_COMPOSE);
+    for host in fleet.hosts.values() {
+        let version = &host.system.compose_version;
+        ensure!(
+            !too_old.contains(&release(version)),
+            "cannot use {}: it has Compose {version}; install {MIN_COMPOSE} or later",
+            host.name
+        );
+    }
+    Ok(())
+}
+
+pub(crate) fn check_tunnels(placement: &Placement<'_>, review: &Review) -> anyhow::Result<()> {
+    let layout = Layout { encrypts_new: review.encrypts_new, ..placement.layout.clone() };
+    encryption::check_tunnels(&layout, placement, &review.tunnel_faults)
 }
 
 pub(crate) fn unreachable(host: &str) -> String {

@@ -1,9 +1,12 @@
 //! Assigns the services to hosts, and selects the hosts to which a deployment logs in.
 
+use std::collections::BTreeSet;
+
 use anyhow::{anyhow, ensure};
 use weft_model::CollectTree as _;
-use weft_terminal::output;
+use weft_terminal::output::{self, join_with_and};
 
+use super::guards::has_deployed;
 use crate::{
     deploy::facts::{Options, host::Host},
     place::{
@@ -14,8 +17,19 @@ use crate::{
         request::Request,
     },
     read::record::Nodes,
-    review::advice::Advice,
+    review::{advice::Advice, keys},
 };
+
+/// Removes the services from `disabled` that this command or an unfinished one names or starts.
+/// Their ties then count, although they may have no container.
+pub(crate) fn enable_named(disabled: &mut BTreeSet<String>, options: &Options, here: &Host) {
+    let mut named: Vec<_> = options.services.iter().collect();
+    named.extend(options.place.iter().map(|request| &request.service));
+    if let Some(pending) = &here.deployment.pending {
+        named.extend(pending.requests.keys().chain(&pending.running));
+    }
+    disabled.retain(|service| !named.contains(&service));
+}
 
 /// Computes the placement, and fails if it cannot be deployed. `here` is this host.
 pub(crate) fn place<'a>(
@@ -24,9 +38,14 @@ pub(crate) fn place<'a>(
     options: &Options,
     here: &Host,
 ) -> anyhow::Result<Placement<'a>> {
+    if let Some(advice) = keys::check(layout.project, layout.state).first() {
+        return Err(advice_as_error(advice));
+    }
+
     let requests = requests(layout, options, here);
     let requests = if requests.is_empty() { None } else { Some(&requests[..]) };
-    let placement = Placement::new(layout, earlier, requests)?;
+    let placement = Placement::new(layout, earlier, requests)
+        .map_err(|error| blame_missing_override(error, layout, earlier, here))?;
 
     check_hosts(&placement)?;
     if let Some(advice) = notes::unnamed_duplicates(&placement).first() {
@@ -34,7 +53,7 @@ pub(crate) fn place<'a>(
     }
     for (service, hosts) in &placement.record.services {
         ensure!(
-            hosts.iter().all(|id| placement.hosts.iter().any(|host| host.id == *id)),
+            placement.has_only_members(hosts) || placement.is_dormant(service),
             "a host of {service} has left the cluster; name its hosts with --place {service}=HOST"
         );
     }
@@ -52,6 +71,27 @@ pub(crate) fn involved_hosts(placement: &Placement<'_>, here: &Host) -> Nodes {
 
 pub(crate) fn advice_as_error(advice: &Advice) -> anyhow::Error {
     anyhow!("{}; {}", advice.problem, advice.remedy)
+}
+
+/// Names a missing override as the cause of a refusal, if other hosts have received it.
+fn blame_missing_override(
+    error: anyhow::Error,
+    layout: &Layout<'_>,
+    earlier: &Earlier,
+    here: &Host,
+) -> anyhow::Error {
+    let mut holders: Vec<_> = layout.state.hosts.iter().collect();
+    holders.retain(|host| host.id != here.id && here.deployment.hosts.contains(&host.id));
+    if earlier.record.is_some() || !has_deployed(here) || holders.is_empty() {
+        return error;
+    }
+
+    anyhow!(
+        "{error}\nweft's override is missing from this directory, and the last deployment left it \
+         on {}; first restore its two files, for example with `git stash pop`, or copy them from \
+         there",
+        join_with_and(holders.iter().map(|host| &host.name))
+    )
 }
 
 /// Returns this command's `--place` requests, followed by the requests of an unfinished

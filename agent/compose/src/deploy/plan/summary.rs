@@ -184,6 +184,7 @@ fn sections(deployment: &Deployment<'_>) -> Sections {
         sections.risks.push(format!("SSH cannot reach {hosts}, where nothing will change."));
     }
 
+    sections.changes.extend(super::guards::missing_override(release.placement, fleet));
     services.add_changes(&mut sections);
     restarts::add(&mut sections, deployment);
     images::add(&mut sections, release, fleet);

@@ -37,6 +37,8 @@ pub(crate) fn plan_all(
     for surveyed in items {
         match plan(surveyed, fleet, facts) {
             Ok(plan) => surveyed.plan = plan,
+            // Leave a dormant service's data as it is. The question returns with its profile.
+            Err(_) if !surveyed.usage.is_active && !surveyed.situation.is_named => {}
             Err(error) => refusals.push(explain(&error, surveyed, fleet)),
         }
     }

@@ -1,6 +1,8 @@
 //! Lists the project's items, which are the volumes and paths that hold its data. They are found in
 //! the Compose files, and in the project's containers on all hosts.
 
+mod dormant;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -41,6 +43,8 @@ pub(crate) struct Use {
     /// Whether the item is a volume, or a path that appears to hold data rather than logs or a
     /// cache.
     pub(crate) is_essential: bool,
+    /// Whether one of `services` is not dormant.
+    pub(crate) is_active: bool,
 }
 
 impl Use {
@@ -63,6 +67,7 @@ impl Use {
         let group = placement.groups.iter().filter(|group| group.contains(service)).flatten();
         self.group.extend(group.map(ToString::to_string));
         self.services.insert(service.into());
+        self.is_active |= !placement.is_dormant(service);
         self.before.extend(placement.before.get(service).into_iter().flatten());
         self.after.extend(&placement.record.services[service]);
     }
@@ -97,6 +102,8 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet) -> anyhow::Result<BTreeMap
         }
     }
 
+    dormant::omit_shared(placement, &mut mounts);
+
     let mut items: BTreeMap<Item, Use> = BTreeMap::new();
     for DataMount { service, mount, item } in &mounts {
         // Assign the mount to the outermost item that contains it, because a directory is copied
@@ -118,6 +125,7 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet) -> anyhow::Result<BTreeMap
             usage.aliases.insert(volume.name.clone());
         }
     }
+    dormant::add_readers(placement, &fleet.workspace, &mut items);
     Ok(items)
 }
 
@@ -132,7 +140,7 @@ pub(crate) fn hosts_that_write(placement: &Placement<'_>, workspace: &Workspace)
     let project = placement.layout.project;
     let mut hosts = Nodes::new();
     for (name, service) in project.services() {
-        if writes_directory(project, service, workspace) {
+        if writes_directory(project, service, workspace) && !placement.is_dormant(name) {
             hosts.extend(placement.before.get(name).into_iter().flatten());
         }
     }
@@ -187,7 +195,7 @@ fn item_of(
     // moved as an item. That is acceptable only while the service leaves none of its hosts.
     if fleet.workspace.is_enclosed_by(path) {
         ensure!(
-            placement.lost(service).is_empty(),
+            placement.lost(service).is_empty() || placement.is_dormant(service),
             "cannot move {service}, which can write the project's whole directory; add :ro to its mount of {}, \
              and give its data a subdirectory or a volume",
             path.display()

@@ -18,6 +18,7 @@ use crate::{
         },
     },
     read::{project::Service, record::Nodes},
+    review::ports,
 };
 
 pub(crate) struct Services<'a> {
@@ -198,7 +199,7 @@ impl Services<'_> {
             _ => "while",
         };
 
-        let has_ports = !service.ports.is_empty();
+        let could_use_label = ports::could_use_label(service);
         let use_label = "use the label weft.publish in place of `ports:`";
         let has_one_host = placement.record.services[name].len() == 1;
         // A second host would split a service's data.
@@ -212,7 +213,7 @@ impl Services<'_> {
 
         let closed =
             format!("The ports of {name} will close on each host {when} it restarts there.");
-        Some(match (has_one_host, has_ports) {
+        Some(match (has_one_host, could_use_label) {
             (true, _) if !can_spread => {
                 format!(
                     "{down} It cannot simply get a second host, because it has {}.",
@@ -224,7 +225,9 @@ impl Services<'_> {
             }
             (true, false) => format!("{down} To avoid that, place it on a second host."),
             (false, true) => format!("{closed} To avoid that, {use_label}."),
-            (false, false) if !service.uses_host_network() => return None,
+            (false, false) if service.ports.is_empty() && !service.uses_host_network() => {
+                return None;
+            }
             (false, false) => closed,
         })
     }

@@ -14,6 +14,7 @@
 pub(super) mod operate;
 mod apply;
 mod observe;
+mod agent;
 mod connections;
 mod logins;
 mod progress;

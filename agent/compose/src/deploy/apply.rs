@@ -19,18 +19,17 @@ pub(super) mod session;
 
 use std::time::Duration;
 
-use weft_api::client::Client;
-use weft_terminal::{
-    interrupt::{self, Shield},
-    output,
-};
+use weft_terminal::interrupt::{self, Shield};
 
 use self::{
     rollout::{Rollout, Settings, drain},
     session::Session,
     staging::Staging,
 };
-use super::{connections::Connections, facts::records::Item, plan::deployment::Deployment};
+use super::{
+    agent::Agent, connections::Connections, facts::records::Item, plan::deployment::Deployment,
+    progress::note,
+};
 
 pub(crate) enum Outcome {
     Deployed,
@@ -41,7 +40,7 @@ pub(crate) enum Outcome {
 
 /// The settings of a deployment that do not affect its plan.
 pub(crate) struct Execution<'a> {
-    pub(crate) agent: &'a Client,
+    pub(crate) agent: &'a dyn Agent,
     /// The time for a container to start working.
     pub(crate) timeout: Duration,
 }
@@ -65,7 +64,7 @@ pub(crate) async fn apply(
             &release.baseline,
         )
         .await;
-        output::report("the deployment is incomplete; fix the cause, and repeat this command");
+        note("the deployment is incomplete; fix the cause, and repeat this command");
     }
     result
 }

@@ -40,15 +40,16 @@ pub(crate) struct Busy {
     connection: Connection,
 }
 
-impl Access<'_> {
+/// The way to the hosts' executors: [`Access`], or a simulation's model of the hosts.
+pub(crate) trait Login: Sync {
+    fn log_in(&self, member: &hosts::Host) -> anyhow::Result<Connection>;
+
+    /// Returns the words with which the user can log in to another host, for a message.
+    fn login_words(&self, member: &hosts::Host) -> anyhow::Result<Vec<String>>;
+
     /// Logs in to a member's host, and takes its lock. Fails with [`Busy`] if another command holds it.
-    pub(crate) fn open(&self, member: &hosts::Host) -> anyhow::Result<Connection> {
-        let shell = if self.is_here(member) {
-            Shell::local()
-        } else {
-            self.logins.shell(member, &self.nodes)?
-        };
-        let connection = weft_executor::connect(shell, member.id, &self.project)?;
+    fn open(&self, member: &hosts::Host) -> anyhow::Result<Connection> {
+        let connection = self.log_in(member)?;
         match connection.call(Lock { wait: Duration::ZERO })? {
             LockResult::Acquired => Ok(connection),
             LockResult::Held { project } => {
@@ -56,12 +57,24 @@ impl Access<'_> {
             }
         }
     }
+}
 
-    /// Returns the words with which the user can log in to another host, for a message.
-    pub(crate) fn login_words(&self, member: &hosts::Host) -> anyhow::Result<Vec<String>> {
-        if self.is_here(member) { Ok(Vec::new()) } else { self.logins.words(member, &self.nodes) }
+impl Login for Access<'_> {
+    fn log_in(&self, member: &hosts::Host) -> anyhow::Result<Connection> {
+        let shell = if self.is_here(member) {
+            Shell::local()
+        } else {
+            self.logins.shell(member, &self.nodes)?
+        };
+        weft_executor::connect(shell, member.id, &self.project)
     }
 
+    fn login_words(&self, member: &hosts::Host) -> anyhow::Result<Vec<String>> {
+        if self.is_here(member) { Ok(Vec::new()) } else { self.logins.words(member, &self.nodes) }
+    }
+}
+
+impl Access<'_> {
     fn is_here(&self, member: &hosts::Host) -> bool {
         self.nodes.iter().any(|node| node.this && node.id == member.id)
     }
@@ -97,6 +110,11 @@ pub(crate) fn in_parallel<I: Send, T: Send>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> T + Sync,
 ) -> Vec<T> {
+    // A simulation's seed must determine the order of the requests.
+    if cfg!(test) {
+        return items.into_iter().map(work).collect();
+    }
+
     thread::scope(|scope| {
         let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
         let results = threads.into_iter().map(|thread| thread.join());

@@ -6,6 +6,7 @@
 //! Later readings depend on earlier ones. This module asks the pure functions of
 //! [`plan`](super::plan) what to read next, and stops early if one of them already refuses.
 
+pub(super) mod loader;
 mod dry_run;
 pub(super) mod mounts;
 mod images;
@@ -19,7 +20,7 @@ mod user_mounts;
 pub(super) mod classes;
 mod configuration;
 mod origin;
-mod observer;
+pub(super) mod observer;
 pub(super) mod hosts;
 mod source;
 pub(super) mod workspace;
@@ -30,11 +31,16 @@ use time::{OffsetDateTime, macros::format_description};
 use weft_api::client::Client;
 use weft_executor::protocol::compose::ReadComposeUser;
 
-use self::observer::Observer;
+use self::{
+    loader::{Compose, Loader},
+    observer::Observer,
+};
 use super::{
-    connections::{Access, Connections},
+    agent::Agent,
+    connections::{Access, Connections, Login},
     facts::{
-        Facts, Options, Traffic, files::FileFacts, host::Readings, recipes::Recipes, records::Item,
+        Facts, Options, files::FileFacts, host::Readings, recipes::Recipes, records::Item,
+        source::Source, workspace::Workspace,
     },
     logins::Logins,
     plan::{
@@ -59,6 +65,17 @@ pub(crate) struct Inquiry<'a> {
     pub(crate) written: &'a BTreeSet<Item>,
 }
 
+/// The part of an observation that needs no login.
+pub(crate) struct LocalFacts<'a> {
+    /// The time at which the observation began.
+    pub(crate) now: OffsetDateTime,
+    pub(crate) options: Options,
+    pub(crate) source: Source,
+    pub(crate) workspace: Workspace,
+    pub(crate) git: Option<Git>,
+    pub(crate) written: &'a BTreeSet<Item>,
+}
+
 /// Returns the facts, and the logins that hold the hosts' locks.
 pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Connections)> {
     let Inquiry { agent, mut program, logins, options, written } = inquiry;
@@ -67,27 +84,41 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
 
     activities.begin("reading the project");
     let files = source::find_files(&mut program)?;
-    let mut source = source::read(agent, &program, &files).await?;
+    let source = source::read(agent, &program, &files).await?;
     Scope::new(&source.project, &options.services)?;
     let workspace = workspace::read(&program, &files, &source.project)?;
     let git = workspace::open_git(&workspace.directory);
 
-    let members = &source.state.hosts;
-    logins.check(members)?;
+    logins.check(&source.state.hosts)?;
     let access = Access { logins, nodes: agent.nodes().await?, project: workspace.project.clone() };
+    let compose = Compose { agent, program: &program, files: &files, with_settings: None };
+    let local = LocalFacts { now, options, source, workspace, git, written };
+    observe_hosts(local, compose, &access, agent, &activities).await
+}
+
+/// Logs in to the hosts, and reads the rest of the facts.
+pub(crate) async fn observe_hosts(
+    local: LocalFacts<'_>,
+    mut loader: impl Loader,
+    access: &dyn Login,
+    agent: &dyn Agent,
+    activities: &Activities,
+) -> anyhow::Result<(Facts, Connections)> {
+    let LocalFacts { now, options, mut source, workspace, git, written } = local;
+    let members = &source.state.hosts;
     let mut connections = Connections::default();
-    let mut fleet = hosts::connect_here(&access, members, workspace, &mut connections)?;
+    let mut fleet = hosts::connect_here(access, members, workspace, &mut connections)?;
 
     placement::enable_named(&mut source.state.disabled, &options, fleet.local());
     let layout = source.layout();
     let placement = placement::place(&layout, &source.earlier, &options, fleet.local())?;
-    let (review, with_settings) = source::review(agent, &program, &files, &placement).await?;
+    let review = loader.review(&placement).await?;
 
     guards::check_tunnels(&placement, &review)?;
 
     activities.begin("logging in to the hosts");
     let involved = placement::involved_hosts(&placement, fleet.local());
-    hosts::connect(&access, members, &involved, &mut fleet, &mut connections)?;
+    hosts::connect(access, members, &involved, &mut fleet, &mut connections)?;
     guards::check_versions(&fleet)?;
     guards::check_unreachable(&placement, &fleet)?;
 
@@ -101,21 +132,21 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
     let mut data = locator.locate(&mut fleet, &connections)?;
     // If some data is not located yet, search the other hosts that may have it.
     let holders = survey::possible_holders(&placement, &survey::survey(&placement, &fleet, &data)?);
-    if hosts::connect(&access, members, &holders, &mut fleet, &mut connections)? {
+    if hosts::connect(access, members, &holders, &mut fleet, &mut connections)? {
         data = locator.locate(&mut fleet, &connections)?;
     }
     guards::check_placements(&placement, &fleet)?;
-    data.user_mounts = user_mounts::read(&source.project, &program)?;
+    data.user_mounts = loader.user_mounts(&source.project)?;
 
     activities.begin("reading each host's configuration");
-    let views = views::read(&with_settings, &Observer::new(&fleet, git.as_ref(), &connections))?;
+    let views = loader.views(&Observer::new(&fleet, git.as_ref(), &connections))?;
     let time = now.format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
     let mut facts = Facts {
         id: format!("{time}-{:04x}", rand::random::<u16>()),
         observed: now.unix_timestamp_nanos().try_into()?,
         options,
         review,
-        traffic: read_traffic(agent).await?,
+        traffic: agent.traffic().await?,
         views,
         data,
         recipes: Recipes::default(),
@@ -123,16 +154,8 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
         fleet,
         source,
     };
-    observe_release(&mut facts, git.as_ref(), &connections, &activities)?;
+    observe_release(&mut facts, git.as_ref(), &connections, activities)?;
     Ok((facts, connections))
-}
-
-pub(crate) async fn read_traffic(agent: &Client) -> anyhow::Result<Traffic> {
-    let agent = agent.without_progress();
-    Ok(Traffic {
-        endpoints: agent.endpoints().await?,
-        services: agent.services_by_project(None).await?,
-    })
 }
 
 /// Adds the facts that depend on where the data is.

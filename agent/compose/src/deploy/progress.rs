@@ -1,23 +1,41 @@
 //! Reports each step as it begins, and names it if it fails.
 
 use std::{
+    fmt,
     io::{self, Write as _},
     sync::mpsc::{self, RecvTimeoutError, Sender},
     thread,
     time::{Duration, Instant},
 };
 
-use weft_terminal::escape;
+use weft_terminal::{escape, output};
 
 use super::plan::size::size;
 
 /// The time for which an observation prints nothing.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The unit tests simulate thousands of deployments, and their harness cannot capture this output.
+const IS_SILENT: bool = cfg!(test);
 
 pub(crate) fn report(host: &str, text: &str) {
-    // Ignore write errors: a closed terminal must not interrupt a move.
-    let _ = writeln!(io::stderr(), "{host}: {}", escape::line(text));
+    if !IS_SILENT {
+        // Ignore write errors: a closed terminal must not interrupt a move.
+        let _ = writeln!(io::stderr(), "{host}: {}", escape::line(text));
+    }
+}
+
+/// Prints a message about the whole deployment.
+pub(crate) fn note(text: impl fmt::Display) {
+    if !IS_SILENT {
+        output::report(text);
+    }
+}
+
+pub(crate) fn warn(text: impl fmt::Display) {
+    if !IS_SILENT {
+        output::warn(text);
+    }
 }
 
 pub(crate) fn failed(host: &str, activity: &str) -> String {

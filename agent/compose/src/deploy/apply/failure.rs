@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_api::client::Client;
 use weft_model::NodeId;
 use weft_shell::command;
-use weft_terminal::output::{self, join_with_and};
+use weft_terminal::output::join_with_and;
 
 use super::{session::Session, staging::Staging};
 use crate::{
     deploy::{
-        observe::read_traffic,
+        agent::Agent,
         plan::{
             backends::Backends,
             baseline::Baseline,
@@ -18,7 +17,7 @@ use crate::{
             health::{Health, State},
             unit::{Role, Task, Unit, services_where},
         },
-        progress::report,
+        progress::{note, report},
     },
     read::project::Project,
 };
@@ -72,7 +71,7 @@ pub(super) fn advise(deployment: &Deployment<'_>, units: &[Unit], staging: &Stag
             .map(|name| format!("{name}={}", origins[*name].former_hosts.join(",")));
         let options: Vec<_> =
             places.map(|place| command!("--place {}", place).to_string()).collect();
-        output::report(format_args!(
+        note(format_args!(
             "to move {} back, run `{deploy} {}`",
             join_with_and(&misplaced),
             options.join(" ")
@@ -83,7 +82,7 @@ pub(super) fn advise(deployment: &Deployment<'_>, units: &[Unit], staging: &Stag
         services_where(units, |unit| unit.task >= Some(Task::Update) && !unit.is_leaving());
     outdated.retain(|service| !broken.contains(service));
     if !outdated.is_empty() {
-        output::report(format_args!(
+        note(format_args!(
             "the update has not reached {}. If {} cannot work without one of those updates, run `{deploy} {}` first",
             join_with_and(&outdated),
             join_with_and(&broken),
@@ -98,9 +97,9 @@ pub(super) fn advise(deployment: &Deployment<'_>, units: &[Unit], staging: &Stag
 
     let is_slow = |unit: &Unit| is_broken(unit) && unit.state() != State::Stopped;
     if units.iter().any(is_slow) {
-        output::report("if a container only starts slowly, raise --timeout");
+        note("if a container only starts slowly, raise --timeout");
     }
-    output::report(
+    note(
         "to go back, restore the project's files, and deploy again. weft does not do that by \
          itself, because it cannot undo a migration",
     );
@@ -121,7 +120,7 @@ fn report_exposed(deployment: &Deployment<'_>, units: &[Unit], staging: &Staging
         } else {
             format!("the new {}", changed.describe())
         };
-        output::report(format_args!(
+        note(format_args!(
             "{} on {} was not updated, but already mounts {files}, so it may fail after a restart",
             unit.service,
             fleet.name(unit.host)
@@ -132,12 +131,12 @@ fn report_exposed(deployment: &Deployment<'_>, units: &[Unit], staging: &Staging
 /// Prints the services that still serve on each host, and those that do not work.
 pub(crate) async fn report_running(
     session: &mut Session<'_>,
-    agent: &Client,
+    agent: &dyn Agent,
     project: &Project,
     baseline: &Baseline,
 ) {
     // Without the agent, Docker's states are still worth reporting.
-    let backends = Backends::new(project, read_traffic(agent).await.unwrap_or_default());
+    let backends = Backends::new(project, agent.traffic().await.unwrap_or_default());
     for id in session.fleet.ids() {
         let host = session.host_mut(id);
         if host.refresh().is_err() {

@@ -14,7 +14,6 @@ use std::{
 
 use anyhow::{Error, anyhow};
 use tokio::time::{self, Instant};
-use weft_api::client::Client;
 use weft_executor::protocol::docker::ReadLog;
 use weft_terminal::{
     interrupt::{self, Shield},
@@ -28,8 +27,8 @@ use self::{
 use super::session::{LiveHost, Session};
 use crate::{
     deploy::{
+        agent::Agent,
         facts::container::Container,
-        observe::read_traffic,
         plan::{
             backends::Backends,
             baseline::Baseline,
@@ -52,7 +51,7 @@ pub(crate) type Installer<'i> =
     &'i mut dyn FnMut(&mut LiveHost<'_>, &[String]) -> anyhow::Result<()>;
 
 pub(crate) struct Settings<'r> {
-    pub(crate) agent: &'r Client,
+    pub(crate) agent: &'r dyn Agent,
     pub(crate) project: &'r Project,
     pub(crate) baseline: &'r Baseline,
     /// The time for which to wait after each step.
@@ -155,8 +154,7 @@ impl<'r, 'a> Rollout<'r, 'a> {
     /// Updates the status of every unit.
     async fn observe(&mut self) -> anyhow::Result<Backends<'r>> {
         self.session.refresh()?;
-        let backends =
-            Backends::new(self.settings.project, read_traffic(self.settings.agent).await?);
+        let backends = Backends::new(self.settings.project, self.settings.agent.traffic().await?);
 
         for (index, unit) in self.units.iter_mut().enumerate() {
             let containers = self.session.hosts[&unit.host].own_containers();

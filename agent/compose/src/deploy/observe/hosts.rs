@@ -17,7 +17,7 @@ use weft_terminal::consent;
 
 use crate::{
     deploy::{
-        connections::{Access, Connections, in_parallel},
+        connections::{Connections, Login, in_parallel},
         facts::{
             container::Container,
             fleet::Fleet,
@@ -34,7 +34,7 @@ const MAX_PARALLEL_LOGINS: usize = 8;
 
 /// Locks and inspects this host, which is the first of `members`.
 pub(crate) fn connect_here(
-    access: &Access<'_>,
+    access: &dyn Login,
     members: &[Member],
     workspace: Workspace,
     connections: &mut Connections,
@@ -58,7 +58,7 @@ pub(crate) fn connect_here(
 /// Locks and inspects those of `nodes` that have not been tried yet, and records the unreachable
 /// ones. Returns whether it has tried any.
 pub(crate) fn connect(
-    access: &Access<'_>,
+    access: &dyn Login,
     members: &[Member],
     nodes: &Nodes,
     fleet: &mut Fleet,
@@ -95,7 +95,7 @@ pub(crate) fn connect(
 }
 
 fn open(
-    access: &Access<'_>,
+    access: &dyn Login,
     member: &Member,
     workspace: &Workspace,
     here: NodeId,
@@ -105,7 +105,7 @@ fn open(
 }
 
 fn inspect(
-    access: &Access<'_>,
+    access: &dyn Login,
     member: &Member,
     connection: &Connection,
     workspace: &Workspace,

@@ -10,7 +10,7 @@ use crate::{
     read::git::Git,
 };
 
-pub(super) struct Observer<'a> {
+pub(crate) struct Observer<'a> {
     pub(super) fleet: &'a Fleet,
     /// `None` unless the directory is part of a checkout.
     pub(super) git: Option<&'a Git>,

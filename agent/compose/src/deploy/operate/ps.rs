@@ -12,12 +12,12 @@ use weft_terminal::{duration, output::Output};
 use super::{Failures, Installation, Target};
 use crate::{
     deploy::{
+        agent::Agent as _,
         connections::in_parallel,
         facts::{
             container::Container,
             records::{DEPLOYMENT, DeploymentRecord},
         },
-        observe::read_traffic,
         plan::{backends::Backends, health::State},
     },
     read::hosts::Host,
@@ -58,7 +58,7 @@ struct Row {
 impl Ps {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let installation = Installation::load(agent, &self.target, &self.services).await?;
-        let backends = Backends::new(&installation.project, read_traffic(agent).await?);
+        let backends = Backends::new(&installation.project, agent.traffic().await?);
 
         // This host may have no container, but its record can still be the newest.
         let mut hosts = installation.hosts();

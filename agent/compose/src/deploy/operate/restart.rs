@@ -11,6 +11,7 @@ use weft_terminal::{
 
 use super::{Failures, Installation, TIMEOUT, Target};
 use crate::deploy::{
+    agent::Agent as _,
     apply::{
         failure,
         rollout::{Rollout, Settings, drain},
@@ -18,7 +19,6 @@ use crate::deploy::{
     },
     connections::wait_for_locks,
     facts::{container::Container, fleet::Fleet},
-    observe::read_traffic,
     plan::{
         backends::Backends,
         baseline::Baseline,
@@ -58,7 +58,7 @@ impl Restart {
         drain::undo_all(agent, &mut session).await;
         let failures = Failures::of_unreachable(&fleet);
         let project = &installation.project;
-        let baseline = Baseline::new(&fleet, &Backends::new(project, read_traffic(agent).await?));
+        let baseline = Baseline::new(&fleet, &Backends::new(project, agent.traffic().await?));
 
         let mut units = self.units(&installation, &fleet, |service| named.contains(service));
         let restarting = services_where(&units, Unit::is_pending);

@@ -6,12 +6,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{self, Instant};
-use weft_api::{client::Client, types};
 use weft_model::{Chain, EndpointId, NodeId};
 use weft_shell::command;
-use weft_terminal::output;
 
-use crate::deploy::apply::session::{LiveHost, Session};
+use crate::deploy::{
+    agent::Agent,
+    apply::session::{LiveHost, Session},
+    progress::warn,
+};
 
 /// Even an idle drain lasts this long, because clients keep DNS answers for 5 s.
 const MIN_DURATION: Duration = Duration::from_secs(6);
@@ -32,7 +34,7 @@ pub(crate) struct Drain {
 impl Drain {
     /// Drains `endpoints`. If an agent refuses, the update continues without that drain.
     pub(crate) async fn begin(
-        agent: &Client,
+        agent: &dyn Agent,
         host: &mut LiveHost<'_>,
         endpoints: BTreeSet<EndpointId>,
     ) -> anyhow::Result<Self> {
@@ -40,9 +42,9 @@ impl Drain {
 
         let mut drained = BTreeSet::new();
         for id in endpoints {
-            match agent.drain(Some(&host.id.to_string()), &request(id)).await {
-                Ok(_) => drop(drained.insert(id)),
-                Err(error) => output::warn(format_args!(
+            match agent.drain(host.id, id).await {
+                Ok(()) => drop(drained.insert(id)),
+                Err(error) => warn(format_args!(
                     "open connections on {} may fail without a drain: {}",
                     host.name,
                     Chain(&error)
@@ -52,7 +54,7 @@ impl Drain {
         Ok(Self { host: host.id, endpoints: drained, began: Instant::now() })
     }
 
-    pub(crate) async fn is_finished(&self, agent: &Client) -> bool {
+    pub(crate) async fn is_finished(&self, agent: &dyn Agent) -> bool {
         let elapsed = self.began.elapsed();
         if self.endpoints.is_empty() || elapsed >= MAX_DURATION {
             return true;
@@ -61,19 +63,19 @@ impl Drain {
             return false;
         }
 
-        let Ok(drains) = agent.drains(Some(&self.host.to_string())).await else { return false };
+        let Ok(drains) = agent.drains(self.host).await else { return false };
         let mut own = drains.iter().filter(|drain| self.endpoints.contains(&drain.id));
         own.all(|drain| drain.waits_for.is_empty() && drain.connections == 0)
     }
 }
 
 /// Undoes the drains that the hosts have recorded. One that cannot be undone stays in the record.
-pub(crate) async fn undo_all(agent: &Client, session: &mut Session<'_>) {
+pub(crate) async fn undo_all(agent: &dyn Agent, session: &mut Session<'_>) {
     for host in session.hosts.values_mut() {
         let mut undone = BTreeSet::new();
         for &id in &host.deployment.drained {
-            match agent.undo_drain(Some(&host.id.to_string()), &request(id)).await {
-                Err(error) if !error.is_missing() => output::warn(format_args!(
+            match agent.undo_drain(host.id, id).await {
+                Err(error) if !error.is_missing() => warn(format_args!(
                     "cannot end a drain ({}); run `{}`",
                     Chain(&error),
                     command!("weft drain {} --undo --node {}", id.to_string(), host.name)
@@ -91,7 +93,7 @@ pub(crate) async fn undo_all(agent: &Client, session: &mut Session<'_>) {
 }
 
 /// Waits until this host's agent no longer shows the drains, which hide the containers' checks.
-async fn await_undo(agent: &Client, undone: &BTreeSet<EndpointId>) {
+async fn await_undo(agent: &dyn Agent, undone: &BTreeSet<EndpointId>) {
     let deadline = Instant::now() + UNDO_TIMEOUT;
     while Instant::now() < deadline {
         let endpoints = agent.endpoints().await.unwrap_or_default();
@@ -100,8 +102,4 @@ async fn await_undo(agent: &Client, undone: &BTreeSet<EndpointId>) {
         }
         time::sleep(UNDO_POLL_INTERVAL).await;
     }
-}
-
-fn request(endpoint: EndpointId) -> types::Drain {
-    types::Drain { target: endpoint.to_string(), network: None, to_stop: false }
 }

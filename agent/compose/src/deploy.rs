@@ -33,6 +33,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use weft_api::client::Client;
+use weft_executor::index;
 use weft_shell::command;
 use weft_terminal::{
     consent, duration, interrupt,
@@ -151,9 +152,9 @@ impl Deploy {
         if !self.dry_run {
             self.require_consent(&deployment)?;
             let execution = Execution { agent, timeout: self.timeout };
-            if let outcome @ Outcome::BecameData(_) =
-                apply::apply(&deployment, &connections, &execution).await?
-            {
+            let outcome = apply::apply(&deployment, &connections, &execution).await;
+            index::save(&facts.fleet.workspace.project);
+            if let outcome @ Outcome::BecameData(_) = outcome? {
                 return Ok(outcome);
             }
         }

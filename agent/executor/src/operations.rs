@@ -1,8 +1,8 @@
 //! Carries out each request on this host.
 
 mod compose;
-mod data;
 mod files;
+mod data;
 mod images;
 mod system;
 mod docker;
@@ -11,6 +11,11 @@ pub(crate) mod lock;
 pub(crate) mod step;
 mod tools_image;
 pub(crate) mod programs;
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use nix::sys::statfs::statfs;
 
 use self::step::Step;
 use crate::protocol::Call;
@@ -39,3 +44,13 @@ pub(crate) enum Account<'a> {
     /// Root, unless this directory is on a file server, which can deny root access.
     WriterOf(&'a str),
 }
+
+pub(crate) fn is_on_file_server(path: &Path) -> anyhow::Result<bool> {
+    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
+    let file_system =
+        statfs(existing).with_context(|| format!("cannot inspect {}", existing.display()))?;
+    Ok(FILE_SERVERS.contains(&(file_system.filesystem_type().0 as u32)))
+}
+
+/// The values of `statfs` for NFS, SMB, CIFS, SMB2 and FUSE.
+const FILE_SERVERS: [u32; 5] = [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42, 0x6573_5546];

@@ -61,6 +61,13 @@ impl Paths {
         self.covers(path) || self.has_within(path)
     }
 
+    /// Returns the paths that are not below another.
+    #[must_use]
+    pub fn outermost(&self) -> Self {
+        let is_inner = |path: &Path| path.parent().is_some_and(|parent| self.covers(parent));
+        self.iter().filter(|path| !is_inner(path)).collect()
+    }
+
     /// Lists the paths for a message, and only counts the rest if there are many.
     pub fn describe(&self) -> String {
         let named = self.0.iter().take(MAX_NAMED);
@@ -118,6 +125,11 @@ pub fn checksum(path: &Path) -> io::Result<String> {
     let mut hasher = Sha256::new();
     io::copy(&mut File::open(path)?, &mut hasher)?;
     Ok(hex::encode(hasher.finalize()))
+}
+
+/// Returns the SHA-256 checksum of a text.
+pub fn text_checksum(text: &str) -> String {
+    hex::encode(Sha256::digest(text))
 }
 
 /// Computes the checksum of everything that is read through it.

@@ -95,8 +95,10 @@ requests! {
     files::WriteFiles -> (),
     files::RemoveFiles -> (),
     files::CreateDirectory -> (),
-    files::DescribeFiles -> crate::tree::Tree,
-    files::ListFiles -> Option<crate::paths::Paths>,
+    files::DescribeFiles -> Option<files::Description>,
+    files::ChecksumRecord -> String,
+    files::PatchRecord -> bool,
+    files::SaveIndex -> (),
     files::StampFiles -> Vec<Option<files::Stamp>>,
     files::InstallFiles -> (),
 

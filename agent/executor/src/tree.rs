@@ -135,6 +135,17 @@ impl Entry {
     pub fn version(&self) -> String {
         format!("{:o} {}", self.mode, self.content)
     }
+
+    pub(crate) fn from_version(version: &str) -> Option<Self> {
+        let (mode, content) = version.split_once(' ')?;
+        let content = match content.split_once(' ') {
+            Some(("file", checksum)) => Content::File(checksum.into()),
+            Some(("link", target)) => Content::Link(text::decode(target)?),
+            None if content == "directory" => Content::Directory,
+            _ => return None,
+        };
+        Some(Self { content, mode: u32::from_str_radix(mode, 8).ok()?, ..Self::default() })
+    }
 }
 
 impl Content {

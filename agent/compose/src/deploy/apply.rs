@@ -56,6 +56,7 @@ pub(crate) async fn apply(
 
     let _shield = Shield::new();
     preparation::clean_up(deployment, &mut session);
+    install::save_caches(&mut session);
     if result.is_err() {
         failure::report_running(
             &mut session,

@@ -14,7 +14,8 @@ mod files;
 mod recipes;
 mod views;
 mod inputs;
-mod owners;
+mod mirror;
+mod accounts;
 mod data;
 mod user_mounts;
 pub(super) mod classes;
@@ -22,6 +23,7 @@ mod configuration;
 mod origin;
 pub(super) mod observer;
 pub(super) mod hosts;
+pub(super) mod remote_files;
 mod source;
 pub(super) mod workspace;
 
@@ -29,7 +31,7 @@ use std::collections::BTreeSet;
 
 use time::{OffsetDateTime, macros::format_description};
 use weft_api::client::Client;
-use weft_executor::protocol::compose::ReadComposeUser;
+use weft_executor::{index, protocol::compose::ReadComposeUser};
 
 use self::{
     loader::{Compose, Loader},
@@ -87,7 +89,8 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
     let source = source::read(agent, &program, &files).await?;
     Scope::new(&source.project, &options.services)?;
     let workspace = workspace::read(&program, &files, &source.project)?;
-    let git = workspace::open_git(&workspace.directory);
+    let git = Git::open(&workspace.directory)?;
+    index::load(&workspace.project);
 
     logins.check(&source.state.hosts)?;
     let access = Access { logins, nodes: agent.nodes().await?, project: workspace.project.clone() };

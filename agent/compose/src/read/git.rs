@@ -105,15 +105,6 @@ impl Git {
         entry.map(|entry| self.repositories[self.top_of(file)].checksum(entry)).transpose()
     }
 
-    /// Returns the [checksum](Self::checksum) of each tracked file at or below `path`.
-    pub(crate) fn checksums(&self, path: &Path) -> anyhow::Result<BTreeMap<PathBuf, String>> {
-        let mut checksums = BTreeMap::new();
-        for file in self.files_in(path) {
-            checksums.extend(self.checksum(file)?.map(|checksum| (file.clone(), checksum)));
-        }
-        Ok(checksums)
-    }
-
     /// Returns the existing paths that Git ignores. A directory stands for everything in it.
     pub(crate) fn ignored(&self) -> anyhow::Result<Paths> {
         self.others(&["--ignored", "--directory"])

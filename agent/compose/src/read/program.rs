@@ -275,6 +275,24 @@ impl Program {
             .collect_tree())
     }
 
+    /// Returns `texts` with the variables of the project in `directory`, even if it does not load.
+    pub(crate) fn interpolate(
+        &self,
+        directory: &Path,
+        texts: &[String],
+    ) -> anyhow::Result<Vec<String>> {
+        let document =
+            json!({"name": "probe", "services": {"probe": {"image": "probe", "command": texts}}});
+        let mut probe = self.merging(&document.to_string());
+        probe.sources.file = vec!["-".into()];
+
+        let project =
+            probe.parse(&["--project-directory", &directory.to_string_lossy(), "config"])?;
+        let words =
+            project.document["services"]["probe"]["command"].as_array().into_iter().flatten();
+        Ok(words.filter_map(Value::as_str).map(|word| word.replace("$$", "$")).collect())
+    }
+
     /// Returns the files that Compose reads without `--file`.
     pub(crate) fn defaults(&self) -> anyhow::Result<Defaults> {
         // Let Compose resolve the variables in a dummy project. That reads `.env` in the usual way,

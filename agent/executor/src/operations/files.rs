@@ -3,6 +3,7 @@
 mod describe;
 mod directory;
 mod install;
+mod record;
 mod text;
 
 /// Performs a request in this process.

@@ -1,14 +1,23 @@
 //! Requests for the project's files.
 
+mod abridged;
+mod patch;
+
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::{
+    abridged::{Abridged, Versions, versions_checksum},
+    patch::Patch,
+};
 use crate::{
     paths::{Paths, text},
     tree::Owner,
 };
 
+/// The name of the record of the files that deployments have installed.
+pub const RECORD: &str = "files.json";
 pub const BACKUP_SUFFIX: &str = ".before-weft";
 
 /// Returns the first of `candidates` that has `file`, or else the first that can be created. Returns
@@ -57,20 +66,42 @@ pub struct CreateDirectory {
 }
 
 /// Describes those of `paths` that exist. A placeholder counts as missing.
-#[derive(Clone, Debug, Deserialize, Serialize)]
+///
+/// Returns `None` only if the host cannot use the `recorded` versions, as on a file server.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct DescribeFiles {
     pub directory: String,
     pub paths: Paths,
+    /// The [checksum](versions_checksum) of the versions in the host's [`RECORD`]. If it is set, all
+    /// recorded paths are described too.
+    pub recorded: Option<String>,
+    /// The paths to search for any file that is not among those to describe.
+    pub searched: Paths,
 }
 
-/// Lists the files at or below `path`. Returns `None` if there are more than `limit`, or if a
-/// file server forbids the listing.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Description {
+    pub entries: Abridged,
+    /// The searched paths that have other files, or that a file server forbids to list.
+    pub with_other_files: Paths,
+    /// The directory in which this host can set the project's files aside.
+    pub store: String,
+}
+
+/// Returns the checksum of the text of the [`RECORD`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct ListFiles {
+pub struct ChecksumRecord;
+
+/// Replaces the [`RECORD`] atomically. Returns `false`, and changes nothing, if the patch does not fit.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct PatchRecord {
+    pub patch: Patch,
+}
+
+/// Saves the [index](crate::index) of the account that reads `directory`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct SaveIndex {
     pub directory: String,
-    #[serde(with = "text")]
-    pub path: PathBuf,
-    pub limit: usize,
 }
 
 /// Describes those of `paths` that are regular files, or links to one. A relative path is in
@@ -97,7 +128,7 @@ pub struct Stamp {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct InstallFiles {
     pub directory: String,
-    /// The relative path of the directory for the files that are set aside.
+    /// The directory for the files that are set aside.
     pub aside: String,
     pub steps: Vec<InstallStep>,
 }

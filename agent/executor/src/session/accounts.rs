@@ -13,21 +13,18 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use nix::{sys::statfs::statfs, unistd::geteuid};
+use nix::unistd::geteuid;
 use weft_host::container::host_file;
 use weft_remote::Disconnected;
 
 use super::{bootstrap, link::Link, server::Task};
 use crate::{
     operations::{
-        Account, Operation, host_tools, lock,
+        Account, Operation, host_tools, is_on_file_server, lock,
         step::{Host, Step},
     },
     protocol::{Request, dispatch},
 };
-
-/// The values of `statfs` for NFS, SMB, CIFS, SMB2 and FUSE.
-const FILE_SERVERS: [u32; 5] = [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42, 0x6573_5546];
 
 #[derive(Clone, Default)]
 pub(super) struct Accounts {
@@ -90,13 +87,6 @@ fn needs_root(account: &Account<'_>) -> anyhow::Result<bool> {
         Account::Root | Account::ConcurrentRoot => Ok(true),
         Account::WriterOf(directory) => Ok(!is_on_file_server(Path::new(directory))?),
     }
-}
-
-fn is_on_file_server(path: &Path) -> anyhow::Result<bool> {
-    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
-    let file_system =
-        statfs(existing).with_context(|| format!("cannot inspect {}", existing.display()))?;
-    Ok(FILE_SERVERS.contains(&(file_system.filesystem_type().0 as u32)))
 }
 
 /// A container can outlive the login that holds the deployment's lock, so its steps hold a second

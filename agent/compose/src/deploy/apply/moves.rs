@@ -19,6 +19,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use weft_executor::paths::dotted;
 use weft_executor::protocol::{
     data::{
         Content, DigestData, FingerprintData, ReceiveData, RemovePlaceholder, Retire, SendData,
@@ -35,6 +36,7 @@ use weft_terminal::{
 
 use super::{
     attachment::repair_volume,
+    install,
     session::{LiveHost, Session, step},
 };
 use crate::deploy::{
@@ -274,8 +276,17 @@ impl Mover<'_> {
             ));
         }
 
+        if let Item::ProjectPath(inside) = item {
+            install::record_copied_data(
+                self.deployment.release.facts,
+                transfer,
+                &dotted(inside),
+                session,
+            )?;
+        }
+
         // Record the copy on the destination. It becomes current only with the source's handover.
-        let Copies { file, filled, .. } = source.copies[item];
+        let Copies { file, filled, .. } = session.hosts[&transfer.from].copies[item];
         let copies = session.host_mut(transfer.to).copies_mut(item);
         copies.receive(Incoming {
             from: transfer.from,

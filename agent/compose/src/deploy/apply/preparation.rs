@@ -27,6 +27,7 @@ use crate::{
             data::{planner::Action, survey::Surveyed},
             deployment::Deployment,
             externals::{self, Creation},
+            files,
             overrides::Phase,
             release::Release,
             staging::Installation,
@@ -79,13 +80,13 @@ pub(super) fn clean_up(deployment: &Deployment<'_>, session: &mut Session<'_>) {
 }
 
 fn prepare_local_directory(release: &Release<'_>, here: &mut LiveHost<'_>) -> anyhow::Result<()> {
-    let Facts { data, files, .. } = release.facts;
+    let Facts { data, .. } = release.facts;
     if !data.answers.is_empty() {
         // Ignore errors, because a leftover answer does not apply to a later deployment.
         let _ = here
             .call(RemoveFiles { paths: data.answers.keys().map(|name| here.path(name)).collect() });
     }
-    here.save_files(files.local_record.clone())
+    here.save_files(files::local_record(release.facts))
         .with_context(|| failed(&here.name, "recording the files"))
 }
 

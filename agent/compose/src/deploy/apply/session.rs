@@ -15,7 +15,7 @@ use weft_executor::{
         compose::{ControlServices, Dependencies, Invocation, Recreate, ServiceVerb, Up},
         data::{ReadRecords, WriteRecord},
         docker::{ContainerVerb, ControlContainers, ListContainers},
-        files::{FileText, WriteFiles},
+        files::{FileText, Patch, PatchRecord, WriteFiles},
         system::{Lock, LockResult, Ping},
     },
 };
@@ -236,10 +236,19 @@ impl LiveHost<'_> {
     }
 
     pub(crate) fn save_files(&mut self, files: FilesRecord) -> anyhow::Result<()> {
-        if files != self.files {
-            self.write_record(records::FILES, &files)?;
-            self.files = files;
+        if files == self.files {
+            return Ok(());
         }
+
+        // A patch does not fit a record that another release has written in another form.
+        let old = serde_json::to_string(&self.files)?;
+        let json = serde_json::to_string(&files)?;
+        let is_patched = old.len() > FilesRecord::SMALL_BYTES
+            && self.call(PatchRecord { patch: Patch::between(&old, &json) })?;
+        if !is_patched {
+            self.call(WriteRecord { name: records::FILES.into(), json })?;
+        }
+        self.files = files;
         Ok(())
     }
 

@@ -122,7 +122,7 @@ impl<'a> Staging<'a> {
             let mut remainder = self.remainder(host.id);
             remainder.has_inputs = true;
             if let Some(files) = remainder.files.take() {
-                install::apply(&files, host, &facts.id)?;
+                install::apply(files, host, &facts.id)?;
             }
 
             let held = self.tags(host.id, &self.deployment.held);
@@ -162,7 +162,11 @@ impl<'a> Staging<'a> {
     ) -> anyhow::Result<()> {
         let Some(files) = &mut remainder.files else { return Ok(()) };
         let part = files.split_off(&host.files, &|path| paths.overlaps(path));
-        install::apply(&part, host, &self.deployment.release.facts.id)
+        install::apply(part, host, &self.deployment.release.facts.id)?;
+
+        // Keep the versions that were sent, which can differ from the planned ones.
+        files.record.adopt(&host.files, &|path| paths.overlaps(path));
+        Ok(())
     }
 
     /// Returns the files that Compose reads on `host`, with the targets of the links among them.

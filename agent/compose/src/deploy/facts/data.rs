@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_executor::protocol::system::User;
+use weft_executor::{paths::text, protocol::system::User};
 
 use super::records::Item;
 use crate::read::record::Nodes;
@@ -34,6 +34,8 @@ pub(crate) struct DataPath {
     pub(crate) shared_by: Vec<Nodes>,
     /// The new hosts that still have it as a project file, which is certainly older than the data.
     pub(crate) hosts_with_original: Nodes,
+    /// This host, if its services leave or are elsewhere, and the path is exactly Git's version.
+    pub(crate) clean_checkouts: Nodes,
     /// The other hosts whose copies lack the operator's edits.
     pub(crate) diverging_hosts: Nodes,
     /// Another directory on this host in which the project has the path.
@@ -47,6 +49,7 @@ pub(crate) struct ProjectFile {
     pub(crate) path: PathBuf,
     pub(crate) evidence: Evidence,
     /// The checksums of the versions of each file that no service has written.
+    #[serde(with = "text::keys")]
     pub(crate) originals: Originals,
 }
 

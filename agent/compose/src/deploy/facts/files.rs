@@ -4,33 +4,84 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 use weft_executor::{
-    paths::Paths,
-    tree::{Owner, Tree},
+    paths::{Paths, text},
+    tree::Tree,
 };
 use weft_model::NodeId;
-
-use super::records::{FilesRecord, Origin};
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct FileFacts {
+    pub(crate) directory: Directory,
     /// The hosts other than this one.
     pub(crate) hosts: BTreeMap<NodeId, HostFiles>,
-    /// This host's record after the deployment.
-    pub(crate) local_record: FilesRecord,
-    /// The present version of each single file that is data.
-    pub(crate) data_files: BTreeMap<PathBuf, String>,
     pub(crate) mounted: MountedPaths,
+}
+
+/// The project's directory on this host.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Directory {
+    /// The files that Git tracks, or `None` without Git.
+    pub(crate) tracked: Option<Paths>,
+    /// Without Git, the sources in the build contexts that are subdirectories.
+    pub(crate) sources: Paths,
+    /// The other path in the project to which a mount, a secret or one of Compose's inputs leads.
+    pub(crate) link_targets: BTreeMap<PathBuf, PathBuf>,
+    /// The links on the way to those paths whose targets other hosts would lack. A link further down
+    /// in a mounted directory stays a link, because the container resolves it.
+    pub(crate) outside_links: Paths,
+    /// Whether a deployment has created the directory.
+    pub(crate) is_copy: bool,
+    /// The paths that some host needs, and that this copy lacks.
+    pub(crate) lacking: Paths,
+
+    /// The entries that at least one host gets.
+    #[serde(with = "text::keys")]
+    pub(crate) tree: Tree,
+    /// The other paths in those directories.
+    pub(crate) unread: Paths,
+    /// The paths that some host has recorded, and that the directory no longer has.
+    pub(crate) deleted: Paths,
+    /// Those of the deleted paths that Git would ignore.
+    pub(crate) ignored: Paths,
+    /// The entries that are project files because Git tracks them, although a service can write them.
+    #[serde(with = "text::keys")]
+    pub(crate) writable: Tree,
+    /// The files that leave this host as data, and that may be the operator's.
+    pub(crate) editable: Paths,
 }
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct HostFiles {
-    pub(crate) comparison: Comparison,
-    /// What a deployment from the host's copy must know about this directory.
-    pub(crate) origin: Option<Origin>,
-    /// The mounted files that lose their owner there, because Compose must read them.
-    pub(crate) reowned: Paths,
+    /// The host's entries at the paths that it gets or has recorded.
+    #[serde(with = "text::keys")]
+    pub(crate) tree: Tree,
+    pub(crate) namesakes: Namesakes,
+    /// The directory in which the host sets files aside.
+    pub(crate) store: String,
+}
+
+/// For each user and group ID of this host, that of the account with the same name on another.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Namesakes {
+    pub(crate) users: BTreeMap<u32, u32>,
+    pub(crate) groups: BTreeMap<u32, u32>,
+}
+
+/// A host's response about its files.
+#[derive(Default)]
+pub(crate) struct DescribedFiles {
+    pub(crate) paths: Paths,
+    /// The entries at those of `paths` that exist.
+    pub(crate) tree: Tree,
+    pub(crate) searched: Paths,
+    /// The searched paths that have a file which is not among `paths`.
+    pub(crate) with_other_files: Paths,
+    /// The directory in which the host sets files aside.
+    pub(crate) store: String,
 }
 
 /// The paths in this host's directory that services mount or Compose reads.
@@ -44,33 +95,4 @@ pub(crate) struct MountedPaths {
     pub(crate) link_targets: BTreeMap<PathBuf, PathBuf>,
     /// The single files that are data although Git tracks them, as after an uncommitted edit.
     pub(crate) tracked_data: Paths,
-}
-
-/// The files that one host should have, beside those that it has.
-#[derive(Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Comparison {
-    /// The entries that the host should have, with their owners there.
-    pub(crate) wanted: Tree,
-    /// The host's entries at the wanted and the deleted paths.
-    pub(crate) remote: Tree,
-    pub(crate) record: FilesRecord,
-    /// Identifies this directory in the host's record.
-    pub(crate) sender: String,
-    /// The SSH user.
-    pub(crate) login: Owner,
-    pub(crate) compose_files: Paths,
-    /// The paths that any service mounts.
-    pub(crate) mounted: Paths,
-    /// The project's files that a service can write.
-    pub(crate) writable: Paths,
-    pub(crate) data: Paths,
-    /// The recorded paths that this directory no longer has.
-    pub(crate) deleted: Paths,
-    /// Those of the deleted paths that Git would ignore. A fresh checkout lacks them too, so their
-    /// absence does not show that the operator has deleted them.
-    pub(crate) ignored: Paths,
-    /// Set if a service on the host can write the whole directory. It then has the only paths that
-    /// cannot be that service's data.
-    pub(crate) safe_paths: Option<Paths>,
 }

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
+    sync::Arc,
 };
 
 use anyhow::Context as _;
@@ -19,6 +20,7 @@ use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     container::Container,
+    files::DescribedFiles,
     records::{
         Copies, DataRecord, DeploymentRecord, FilesRecord, ImagesRecord, Item, MountsRecord,
     },
@@ -66,6 +68,9 @@ pub(crate) struct Host {
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Readings {
+    /// Answers the observation's later questions. The plan uses [`super::files::HostFiles`] instead.
+    #[serde(skip)]
+    pub(crate) files: Arc<DescribedFiles>,
     pub(crate) probes: BTreeMap<String, Probe>,
     /// The fingerprint of each place whose data the host has once given up.
     pub(crate) fingerprints: BTreeMap<String, String>,

@@ -14,7 +14,10 @@ use std::{
 
 use anyhow::anyhow;
 use serde::{Deserialize, Serialize};
-use weft_executor::paths::Paths;
+use weft_executor::{
+    paths::{Paths, text},
+    protocol::files::{self, Versions},
+};
 use weft_model::{CollectTree as _, EndpointId, NodeId};
 
 use crate::read::record::Nodes;
@@ -22,7 +25,7 @@ use crate::read::record::Nodes;
 /// The names of the records.
 pub(crate) const DEPLOYMENT: &str = "deployment.json";
 pub(crate) const DATA: &str = "data.json";
-pub(crate) const FILES: &str = "files.json";
+pub(crate) const FILES: &str = files::RECORD;
 pub(crate) const IMAGES: &str = "images.json";
 pub(crate) const MOUNTS: &str = "mounts.json";
 
@@ -280,21 +283,35 @@ pub(crate) struct Pending {
 pub(crate) struct FilesRecord {
     /// The versions that deployments have installed, by path. A file with any other version has
     /// been edited on this host.
-    pub(crate) versions: BTreeMap<PathBuf, BTreeSet<String>>,
+    #[serde(with = "text::keys")]
+    pub(crate) versions: Versions,
     /// The paths that have come from each directory, which is named as `NODE:PATH`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) sent: BTreeMap<String, Paths>,
     /// The `UID:GID` that each path was given.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", with = "text::keys")]
     pub(crate) owners: BTreeMap<PathBuf, String>,
-    /// The version of each single file that has come from the operator's directory as data.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    /// The version of each file that has come from the operator's directory as data, or without need.
+    /// It counts as unedited, but is not updated or removed.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", with = "text::keys")]
     pub(crate) seeded: BTreeMap<PathBuf, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) origin: Option<Origin>,
+    /// Whether `versions` has only paths that the host had a reason to get. Up to 0.8.0, it got nearly
+    /// the whole directory.
+    #[serde(rename = "selective", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_selective: bool,
 }
 
 impl FilesRecord {
+    /// The size of the JSON text up to which the record always travels whole.
+    pub(crate) const SMALL_BYTES: usize = 16 << 10;
+
+    /// Returns the name under which the deploying host caches a larger record of `host`.
+    pub(crate) fn cache_name(host: NodeId) -> String {
+        format!("files-{host}.json")
+    }
+
     /// Takes the entries of the paths that pass `test` from `other`.
     pub(crate) fn adopt(&mut self, other: &Self, test: &dyn Fn(&Path) -> bool) {
         adopt_entries(&mut self.versions, &other.versions, test);
@@ -315,6 +332,7 @@ impl FilesRecord {
     pub(crate) fn forget(&mut self, path: &Path) {
         self.versions.remove(path);
         self.owners.remove(path);
+        self.seeded.remove(path);
         for paths in self.sent.values_mut() {
             paths.remove(path);
         }

@@ -5,28 +5,71 @@
 //! if Git tracks everything in it, and no service has changed it. One with the name of a
 //! [`configuration`] file needs no Git. A path turns into data once a service has written to it.
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::Context as _;
 use weft_executor::{
     Connection,
     paths::{Paths, dotted, normalise},
-    protocol::files::{DescribeFiles, ListFiles},
-    tree::{self, Tree, Visit},
+    protocol::files::DescribeFiles,
+    tree::{self, Entry, Tree, Visit},
 };
+use weft_model::CollectTree as _;
 
-use super::{configuration, observer::Observer, origin::DirectoryCopy};
+use super::{configuration, observer::Observer, origin::DirectoryCopy, remote_files};
 use crate::{
     deploy::{
+        connections::Connections,
         facts::{
             data::{Evidence, Originals, ProjectFile},
+            files::DescribedFiles,
+            fleet::Fleet,
             host::Host,
             records::{Copies, FilesRecord, Item},
         },
-        plan::data::inventory::Use,
+        plan::data::inventory::{self, Use},
     },
-    read::{project::Project, record::Nodes},
+    place::placement::Placement,
+    read::{git::Git, project::Project, record::Nodes},
 };
+
+/// Describes each host's recorded files, together with the writable paths that may be project files.
+/// That one request usually answers all later questions about the host's files.
+pub(super) fn describe_hosts(
+    placement: &Placement<'_>,
+    fleet: &mut Fleet,
+    git: Option<&Git>,
+    connections: &Connections,
+) -> anyhow::Result<()> {
+    let observer = Observer::new(fleet, git, connections);
+    let mut paths: Paths = fleet.workspace.compose_inputs().map(dotted).collect();
+    let mut searched = Paths::default();
+    for item in inventory::list(placement, fleet)?.keys() {
+        let Item::ProjectPath(path) = item else { continue };
+        let path = dotted(path);
+        if is_tracked(&path, &observer)?
+            || is_configuration(placement.layout.project, &path, &observer)
+        {
+            paths.extend(&known_files(&path, &observer)?);
+            searched.insert(path);
+        }
+    }
+
+    let described = connections.read_each(
+        fleet.hosts.values(),
+        "the project's files",
+        |host, connection| {
+            remote_files::describe_with_record(host, connection, paths.clone(), searched.clone())
+        },
+    )?;
+    for (host, files) in fleet.hosts.values_mut().zip(described.into_values()) {
+        host.readings.files = Arc::new(files);
+    }
+    Ok(())
+}
 
 /// Returns the project file that `item` is, or `None` if it is data.
 pub(super) fn classify(
@@ -47,7 +90,8 @@ pub(super) fn classify(
         return Ok(None);
     }
 
-    let evidence = if is_tracked_and_unchanged(item, &path, usage, observer)? {
+    let mut originals = Originals::new();
+    let evidence = if is_tracked_and_unchanged(item, &path, usage, observer, &mut originals)? {
         Evidence::Tracked
     } else if is_unchanged_configuration(project, item, &path, usage, observer)? {
         Evidence::Name
@@ -55,9 +99,26 @@ pub(super) fn classify(
         return Ok(None);
     };
 
-    let mut originals = committed(&path, observer)?;
     add_local_versions(&mut originals, &path, observer)?;
     Ok(Some(ProjectFile { item: item.clone(), path, evidence, originals }))
+}
+
+/// Returns this host if no service will use `item` here, and it is exactly Git's version.
+pub(super) fn clean_checkouts(
+    item: &Item,
+    usage: &Use,
+    observer: &Observer<'_>,
+) -> anyhow::Result<Nodes> {
+    let here = observer.fleet.here;
+    let (Item::ProjectPath(path), Some(git)) = (item, observer.git) else {
+        return Ok(Nodes::new());
+    };
+    let path = dotted(path);
+
+    let is_clean = !usage.after.contains(&here)
+        && is_tracked(&path, observer)?
+        && git.clean_files(&path)? == git.files_in(&path).collect();
+    Ok(if is_clean { [here].into() } else { Nodes::new() })
 }
 
 /// Returns the new hosts of a data path that still have it as a project file. Its services never
@@ -79,12 +140,7 @@ pub(super) fn hosts_with_original(
         let was_sent = host.files.versions.contains_key(&path);
         if (was_sent || is_tracked_here)
             && !has_run_on(host, item, usage)
-            && is_unchanged_on(
-                host,
-                observer.connections.to(host.id),
-                &path,
-                &committed(&path, observer)?,
-            )?
+            && has_only_committed(host, &path, observer, &mut Originals::new())?
         {
             hosts.insert(host.id);
         }
@@ -92,19 +148,20 @@ pub(super) fn hosts_with_original(
     Ok(hosts)
 }
 
+/// Adds the versions of Git that it has used to `originals`.
 fn is_tracked_and_unchanged(
     item: &Item,
     path: &Path,
     usage: &Use,
     observer: &Observer<'_>,
+    originals: &mut Originals,
 ) -> anyhow::Result<bool> {
     if !is_tracked(path, observer)? {
         return Ok(false);
     }
 
-    let committed = committed(path, observer)?;
     for host in observer.fleet.hosts.values().filter(|host| has_run_on(host, item, usage)) {
-        if !is_unchanged_on(host, observer.connections.to(host.id), path, &committed)? {
+        if !has_only_committed(host, path, observer, originals)? {
             return Ok(false);
         }
     }
@@ -144,12 +201,7 @@ fn is_unchanged_configuration(
 ) -> anyhow::Result<bool> {
     let mut records = observer.fleet.hosts.values().filter_map(|host| host.copies.get(item));
     let was_data = records.any(|copies| *copies != Copies::default());
-    if was_data
-        || !configuration::is_configuration(
-            project,
-            &normalise(&observer.fleet.workspace.directory.join(path)),
-        )
-    {
+    if was_data || !is_configuration(project, path, observer) {
         return Ok(false);
     }
 
@@ -157,11 +209,19 @@ fn is_unchanged_configuration(
     add_local_versions(&mut originals, path, observer)?;
     for host in observer.fleet.hosts.values() {
         let is_left = host.id != observer.fleet.here && !usage.after.contains(&host.id);
-        if is_left && !is_unchanged_on(host, observer.connections.to(host.id), path, &originals)? {
+        if !is_left {
+            continue;
+        }
+        let copy = observed_copy(host, path, observer)?;
+        if !copy.is_some_and(|copy| is_unchanged(&copy, path, &originals, &host.files)) {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+fn is_configuration(project: &Project, path: &Path, observer: &Observer<'_>) -> bool {
+    configuration::is_configuration(project, &normalise(&observer.workspace().directory.join(path)))
 }
 
 /// Returns whether the services may have written to the item on `host`.
@@ -171,15 +231,87 @@ fn has_run_on(host: &Host, item: &Item, usage: &Use) -> bool {
         || usage.has_container_on(host)
 }
 
-/// Returns Git's versions of the files in `path`.
-fn committed(path: &Path, observer: &Observer<'_>) -> anyhow::Result<Originals> {
-    let mut originals = Originals::new();
-    if let Some(git) = &observer.git {
-        for (file, checksum) in git.checksums(path)? {
-            originals.insert(file, [checksum].into());
+/// Returns whether the host has only Git's or deployed versions of the files in `path`. Adds the
+/// versions of Git that it has used to `originals`.
+fn has_only_committed(
+    host: &Host,
+    path: &Path,
+    observer: &Observer<'_>,
+    originals: &mut Originals,
+) -> anyhow::Result<bool> {
+    let Some(copy) = observed_copy(host, path, observer)? else { return Ok(false) };
+    let Some(git) = observer.git else {
+        return Ok(is_unchanged(&copy, path, originals, &host.files));
+    };
+
+    // A clean file has Git's version, and its checksum is usually known.
+    let clean = git.clean_files(path)?;
+    let local = tree::read(&observer.workspace().directory, path, &mut |entry| {
+        if clean.has_within(entry) { Visit::Include } else { Visit::Skip }
+    })?;
+
+    for file in git.files_in(path) {
+        let checksums = originals.entry(file.clone()).or_default();
+        checksums.extend(local.get(file).and_then(|entry| entry.content.checksum()));
+
+        // Read Git's version of an edited file only if nothing else explains the host's.
+        let Some(entry) = copy.get(file) else { continue };
+        if checksums.is_empty() && !is_deployed(file, entry, &host.files) {
+            checksums.extend(git.checksum(file)?);
+            if entry.content.checksum().is_some_and(|checksum| !checksums.contains(&checksum)) {
+                return Ok(false);
+            }
         }
     }
-    Ok(originals)
+    Ok(is_unchanged(&copy, path, originals, &host.files))
+}
+
+/// Returns the files in a writable `path` that the operator has provided.
+fn known_files(path: &Path, observer: &Observer<'_>) -> anyhow::Result<Paths> {
+    let mut files: Paths = observer.git.iter().flat_map(|git| git.files_in(path)).collect();
+    if files.is_empty() {
+        let listing = tree::walk(&observer.workspace().directory, path, &mut |_| Visit::Include)?;
+        files.extend(listing.into_keys());
+    }
+    Ok(files)
+}
+
+/// Returns the host's entries in `path`, or `None` if it has a file that is neither known nor recorded.
+fn observed_copy(
+    host: &Host,
+    path: &Path,
+    observer: &Observer<'_>,
+) -> anyhow::Result<Option<Tree>> {
+    if host.readings.files.searched.contains(path) {
+        return Ok(copy_in(&host.readings.files, path));
+    }
+    let tracked = observer.git.iter().flat_map(|git| git.files_in(path));
+    present_copy(host, observer.connections.to(host.id), path, tracked)
+}
+
+/// Like [`observed_copy`], but asks the host.
+fn present_copy<'a>(
+    host: &'a Host,
+    connection: &Connection,
+    path: &Path,
+    known: impl Iterator<Item = &'a PathBuf>,
+) -> anyhow::Result<Option<Tree>> {
+    let recorded = host.files.versions.keys().filter(|file| file.starts_with(path));
+    let request = DescribeFiles {
+        directory: host.directory.clone(),
+        paths: recorded.chain(known).collect(),
+        recorded: None,
+        searched: Paths::from_iter([path]),
+    };
+    let described = remote_files::ask_in_full(connection, request)
+        .with_context(|| format!("cannot compare {} on {}", path.display(), host.name))?;
+    Ok(copy_in(&described, path))
+}
+
+fn copy_in(described: &DescribedFiles, path: &Path) -> Option<Tree> {
+    let entries = described.tree.iter().filter(|(file, _)| file.starts_with(path));
+    let copy = entries.map(|(file, entry)| (file.clone(), entry.clone())).collect_tree();
+    (!described.with_other_files.contains(path)).then_some(copy)
 }
 
 fn add_local_versions(
@@ -202,21 +334,8 @@ pub(crate) fn is_unchanged_on(
     path: &Path,
     originals: &Originals,
 ) -> anyhow::Result<bool> {
-    let failure = || format!("cannot compare {} on {}", path.display(), host.name);
-
-    // A database can have millions of files, so stop listing once one must be unknown.
-    let recorded = host.files.versions.keys().filter(|file| file.starts_with(path));
-    let known: Paths = recorded.chain(originals.keys()).collect();
-    let directory = host.directory.clone();
-    let request =
-        ListFiles { directory: directory.clone(), path: path.into(), limit: known.iter().len() };
-    let listing = connection.call(request).with_context(failure)?;
-    if listing.is_none_or(|files| files.iter().any(|file| !known.contains(file))) {
-        return Ok(false);
-    }
-
-    let copy = connection.call(DescribeFiles { directory, paths: known }).with_context(failure)?;
-    Ok(is_unchanged(&copy, path, originals, &host.files))
+    let copy = present_copy(host, connection, path, originals.keys())?;
+    Ok(copy.is_some_and(|copy| is_unchanged(&copy, path, originals, &host.files)))
 }
 
 /// Returns whether a host's `copy` of `path` has only original or deployed contents, and has lost
@@ -224,9 +343,8 @@ pub(crate) fn is_unchanged_on(
 fn is_unchanged(copy: &Tree, path: &Path, originals: &Originals, record: &FilesRecord) -> bool {
     let has_known_contents = copy.iter().all(|(file, entry)| {
         let Some(checksum) = entry.content.checksum() else { return true };
-        let mut deployed = record.versions.get(file).into_iter().flatten();
         originals.get(file).is_some_and(|checksums| checksums.contains(&checksum))
-            || deployed.any(|version| entry.content.is_in(version))
+            || is_deployed(file, entry, record)
     });
 
     // If the whole path is gone, the operator has removed it to get it again.
@@ -235,10 +353,14 @@ fn is_unchanged(copy: &Tree, path: &Path, originals: &Originals, record: &FilesR
     has_known_contents && !has_lost_file
 }
 
+fn is_deployed(file: &Path, entry: &Entry, record: &FilesRecord) -> bool {
+    record.versions.get(file).into_iter().flatten().any(|version| entry.content.is_in(version))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{deploy::facts::files::Comparison, fixture::from_words};
+    use crate::{deploy::plan::files::update::Comparison, fixture::from_words};
 
     #[test]
     fn any_write_of_a_service_is_a_change() {

@@ -59,6 +59,8 @@ impl Locator<'_> {
             answers: read_answers(&fleet.workspace.directory)?,
             ..DataFacts::default()
         };
+        classes::describe_hosts(self.placement, fleet, self.git, connections)?;
+
         let mut items = Vec::new();
         let observer = Observer::new(fleet, self.git, connections);
         for (item, usage) in inventory::list(self.placement, fleet)? {
@@ -102,6 +104,7 @@ impl Locator<'_> {
             shared_by: sharing::find(surveyed, observer.connections, test)
                 .with_context(|| format!("cannot test whether hosts share {item}"))?,
             hosts_with_original: classes::hosts_with_original(item, usage, observer)?,
+            clean_checkouts: classes::clean_checkouts(item, usage, observer)?,
             diverging_hosts: Nodes::new(),
             other_checkout: other_checkout(item, observer.fleet.local()),
         })

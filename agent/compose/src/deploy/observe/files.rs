@@ -1,45 +1,37 @@
-//! Selects the files that each host gets, and compares them with those that it has.
-//!
-//! Every host gets the project's directory without its data. Some paths are *restricted* to the
-//! hosts that need them: those that Git ignores, secrets, and the content of links that leave the
-//! project. A host needs the files that Compose reads, and those that its services mount.
+//! Reads the files that some host gets, and what each host has in their place.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::Path};
 
-use anyhow::ensure;
+use anyhow::Context as _;
 use weft_executor::{
     paths::{Paths, dotted, normalise},
-    tree::{self, Entry, Tree, Visit},
+    tree::{self, Visit, if_present},
 };
-use weft_model::{CollectTree as _, NodeId};
 
-use super::{observer::Observer, origin::DirectoryCopy, owners::Accounts};
+use super::{accounts, observer::Observer, origin::DirectoryCopy, recipes};
 use crate::{
     deploy::{
         facts::{
             Facts,
-            data::{Evidence, ProjectFile},
-            files::{Comparison, FileFacts, HostFiles, MountedPaths},
-            fleet::Fleet,
-            host::Host,
-            records::{FilesRecord, Item, Origin},
-            views::Views,
+            files::{Directory, FileFacts, HostFiles},
+            records::Item,
         },
         plan::{
-            data::{DataPlan, inventory},
-            files::update::leaves_project,
+            data::DataPlan,
+            files::{
+                selection::{self, Selection},
+                tracked_writable,
+                update::leaves_project,
+            },
         },
     },
     place::placement::Placement,
-    read::{
-        mounts::is_provided_by_host,
-        own_file::{DRAFT_PREFIX, file_name},
-    },
+    read::mounts::is_provided_by_host,
 };
+
+/// The limits up to which a directory with data may consist of the operator's files.
+const MAX_EDITABLE_FILES: usize = 1000;
+const MAX_EDITABLE_BYTES: u64 = 16 << 20;
 
 pub(super) fn read(
     facts: &Facts,
@@ -48,355 +40,180 @@ pub(super) fn read(
     observer: &Observer<'_>,
 ) -> anyhow::Result<FileFacts> {
     let fleet = observer.fleet;
-    let mut sources =
-        DirectoryCopy::of(observer).map(|copy| copy.origin.sources.clone()).unwrap_or_default();
-    for (_, recipe) in facts.recipes.on(fleet.here) {
-        sources.insert(recipe.service.clone(), recipe.identity.sources.clone());
+    let root = &fleet.workspace.directory;
+    let mut reader = Reader { facts, placement, observer, root, directory: Directory::default() };
+    reader.read_named_paths();
+    reader.read_writable()?;
+    if fleet.hosts.len() + fleet.unreachable.len() == 1 {
+        return Ok(FileFacts { directory: reader.directory, ..FileFacts::default() });
     }
 
-    let directory = Directory {
-        placement,
-        observer,
-        views: &facts.views,
-        data: &data.paths,
-        generated: &fleet.workspace.generated(),
-        project_files: &facts.data.project_files,
-        sources,
-    };
-    Ok(FileFacts {
-        hosts: directory.read_hosts()?,
-        local_record: directory.local_record()?,
-        data_files: data_files(data, fleet)?,
-        mounted: MountedPaths::default(),
-    })
-}
-
-/// Returns the version of each single file that leaves this host as data.
-fn data_files(data: &DataPlan, fleet: &Fleet) -> anyhow::Result<BTreeMap<PathBuf, String>> {
-    let mut versions = BTreeMap::new();
-    for transfer in data.transfers().iter().filter(|transfer| transfer.from == fleet.here) {
-        let surveyed = &data.items[transfer.item];
-        if let Item::ProjectPath(path) = &surveyed.item
-            && surveyed.places[&fleet.here].probe.is_file
-        {
-            let file =
-                tree::read(&fleet.workspace.directory, &dotted(path), &mut |_| Visit::Include)?;
-            versions.extend(file.into_iter().map(|(path, entry)| (path, entry.version())));
-        }
+    match observer.git {
+        Some(git) => reader.directory.tracked = Some(git.files_in(Path::new(".")).collect()),
+        None => reader.directory.sources = recipes::sources_below(facts, &data.paths)?,
     }
-    Ok(versions)
+    let selection = Selection::new(facts, placement, &data.paths, &reader.directory);
+    reader.read_tree(&selection)?;
+    reader.read_deleted(&data.paths)?;
+    reader.read_editable(data)?;
+    let directory = reader.directory;
+
+    let hosts = observer.connections.read_each(
+        fleet.others(),
+        "the project's files",
+        |host, connection| {
+            let sent = directory.tree.keys().filter(|path| selection.sends(host.id, path));
+            let seeded =
+                directory.deleted.iter().filter(|path| host.files.seeded.contains_key(*path));
+            let paths = sent.chain(seeded).chain(host.files.versions.keys()).collect();
+            Ok(HostFiles {
+                tree: observer.describe(host, paths)?,
+                namesakes: accounts::namesakes(host, connection, &directory.tree)?,
+                store: host.readings.files.store.clone(),
+            })
+        },
+    )?;
+    Ok(FileFacts { directory, hosts, ..FileFacts::default() })
 }
 
-/// The input of the selection.
-struct Directory<'a> {
+/// Fills in the facts about this host's directory.
+struct Reader<'a> {
+    facts: &'a Facts,
     placement: &'a Placement<'a>,
     observer: &'a Observer<'a>,
-    views: &'a Views,
-    data: &'a Paths,
-    /// The files that weft generates.
-    generated: &'a Paths,
-    project_files: &'a [ProjectFile],
-    /// The digest of each build's sources, by service.
-    sources: BTreeMap<String, String>,
+    root: &'a Path,
+    directory: Directory,
 }
 
-/// The files that any host gets.
-struct Selection {
-    tree: Tree,
-    restricted: Paths,
-    /// The paths that any service mounts.
-    mounted: Paths,
-}
-
-impl Directory<'_> {
-    /// Fails if this directory is a copy, and lacks a file that a host needs.
-    fn read_hosts(&self) -> anyhow::Result<BTreeMap<NodeId, HostFiles>> {
+impl Reader<'_> {
+    /// Resolves the paths that the project names, and finds those that a copy lacks.
+    fn read_named_paths(&mut self) {
         let fleet = self.observer.fleet;
-        fleet.hosts.values().try_for_each(|host| self.check_copy(host))?;
-        if fleet.hosts.len() + fleet.unreachable.len() == 1 {
-            return Ok(BTreeMap::new());
+        let mut needed = Paths::default();
+        let mut secrets = Paths::default();
+        for &host in fleet.hosts.keys().chain(&fleet.unreachable) {
+            needed.extend(&selection::named_on(host, self.facts, self.placement));
+            secrets.extend(&selection::secrets(self.facts.views.of(host), &fleet.workspace));
         }
 
-        let selection = self.select()?;
-        self.observer.connections.read_each(fleet.others(), "the project's files", |host, _| {
-            let comparison = self.compare(host, &selection)?;
-            let reowned = self.reowned(host.id, &comparison.wanted, &selection);
-            Ok(HostFiles { comparison, origin: self.origin_for(host, &selection), reowned })
-        })
-    }
-
-    /// Returns the paths that Compose or a service needs on `host`.
-    fn needed_on(&self, host: NodeId) -> Paths {
-        let view = self.views.of(host);
-        let services =
-            view.project.services_where(|name, _| self.placement.record.places(name, host));
-
-        let mut needed = view.inputs.clone();
-        needed.extend(services.into_iter().flat_map(|name| self.inside(view.mounted_by(name))));
-
-        // A link within the project is of no use without its target.
-        let targets = needed.iter().filter_map(|path| self.root().join(path).canonicalize().ok());
-        let targets: Vec<_> =
-            targets.filter_map(|target| self.observer.fleet.workspace.inside(&target)).collect();
-        needed.extend(targets);
-        needed
-    }
-
-    /// Returns the parts of the project's directory that the absolute `paths` expose.
-    fn inside(&self, paths: Vec<PathBuf>) -> impl Iterator<Item = PathBuf> {
-        paths.into_iter().filter_map(|path| {
-            // A monitoring tool that mounts `/` is not after the project's files.
-            let is_above = self.root().starts_with(&path) && !is_provided_by_host(&path);
-            if is_above { Some(dotted("")) } else { self.observer.fleet.workspace.inside(&path) }
-        })
-    }
-
-    fn root(&self) -> &Path {
-        &self.observer.fleet.workspace.directory
-    }
-
-    /// Fails if this directory is a copy that lacks a path which `host` needs and has not got yet.
-    fn check_copy(&self, host: &Host) -> anyhow::Result<()> {
-        let Some(copy) = DirectoryCopy::of(self.observer) else { return Ok(()) };
-        if copy.is_original(host.id) {
-            return Ok(());
+        for path in needed.clone().iter().chain(&secrets) {
+            let real = self.root.join(path).canonicalize().ok();
+            let target = real.and_then(|real| fleet.workspace.inside(&real));
+            let Some(target) = target.filter(|target| target != path) else { continue };
+            if needed.contains(path) {
+                needed.insert(&target);
+            }
+            self.directory.link_targets.insert(path.clone(), target);
         }
 
-        let mut lacking = Paths::default();
-        for path in self.needed_on(host.id).iter().filter(|path| !self.data.covers(path)) {
-            if !host.files.origin.as_ref().is_some_and(|origin| origin.needed.covers(path)) {
-                lacking.extend(&copy.lacking_in(path));
+        let on_the_way = needed.iter().flat_map(|path| path.ancestors());
+        self.directory.outside_links =
+            on_the_way.filter(|path| self.is_outside_link(path)).collect();
+
+        if let Some(copy) = DirectoryCopy::of(self.observer) {
+            self.directory.is_copy = true;
+            for path in &needed {
+                self.directory.lacking.extend(&copy.lacking_in(path));
             }
         }
-        ensure!(
-            lacking.is_empty(),
-            copy.refusal(&format!("{}, which {} needs", lacking.describe(), host.name))
-        );
+    }
+
+    /// Returns whether `path` is a link whose target other hosts would lack.
+    fn is_outside_link(&self, path: &Path) -> bool {
+        let link = self.root.join(path);
+        let Ok(target) = link.read_link() else { return false };
+        let Ok(real) = link.canonicalize() else { return false };
+
+        let is_direct = real == normalise(&link.with_file_name("").join(&target));
+        let stays_inside = is_direct && !leaves_project(path, &target);
+
+        let mut shared_paths = self.placement.layout.state.shared_paths.iter();
+        let is_on_every_host = is_provided_by_host(&real)
+            || shared_paths.any(|shared| normalise(&link) == Path::new(shared));
+        let is_input = self.facts.views.local.inputs.has_within(path);
+
+        !stays_inside && (is_input || !is_on_every_host) && (real.is_file() || real.is_dir())
+    }
+
+    fn read_writable(&mut self) -> anyhow::Result<()> {
+        for path in &tracked_writable(self.facts) {
+            self.directory.writable.extend(tree::read(self.root, path, &mut |_| Visit::Include)?);
+        }
         Ok(())
     }
 
-    /// Reads the files that at least one host gets.
-    fn select(&self) -> anyhow::Result<Selection> {
-        let mut needed = Paths::default();
-        let mut mounted = Paths::default();
-        for &host in self.observer.fleet.hosts.keys().chain(&self.observer.fleet.unreachable) {
-            let view = self.views.of(host);
-            needed.extend(&self.needed_on(host));
-            mounted.extend(
-                view.project.service_names().flat_map(|name| self.inside(view.mounted_by(name))),
-            );
-        }
-
-        let links = self.outside_links(&needed);
-        let mut restricted = self.restricted()?;
-        restricted.extend(&links);
-        restricted.retain(|path| !self.is_excluded(path));
-
+    fn read_tree(&mut self, selection: &Selection) -> anyhow::Result<()> {
         let copy = DirectoryCopy::of(self.observer);
-        let tree = tree::read(self.root(), Path::new("."), &mut |path| {
-            let is_unneeded = restricted.covers(path) && !needed.overlaps(path);
+        let unread = &mut self.directory.unread;
+        self.directory.tree = tree::read(self.root, Path::new("."), &mut |path| {
             let is_outdated =
                 copy.is_some_and(|copy| copy.lacks(path) && !copy.origin.needed.has_within(path));
-            if self.is_excluded(path) || is_unneeded || is_outdated {
-                Visit::Skip
-            } else if links.contains(path) {
-                Visit::Follow
-            } else {
-                Visit::Include
+            let visit = if is_outdated { Visit::Skip } else { selection.visit(path) };
+            if visit == Visit::Skip {
+                unread.insert(path);
             }
+            visit
         })?;
-
-        for path in tree.keys() {
-            ensure!(
-                path.to_str().is_some(),
-                "the name of {} is not UTF-8; rename it",
-                path.display()
-            );
-        }
-        Ok(Selection { tree, restricted, mounted })
+        Ok(())
     }
 
-    /// Returns whether no host gets `path` as one of the project's files.
-    fn is_excluded(&self, path: &Path) -> bool {
-        let name = file_name(path);
-        name == ".git"
-            || name.starts_with(DRAFT_PREFIX)
-            || self.data.covers(path)
-            || self.generated.contains(path)
-    }
-
-    /// Returns the project's secrets, and the paths that Git ignores.
-    fn restricted(&self) -> anyhow::Result<Paths> {
-        let workspace = self.observer.workspace();
-        let mut restricted = match (self.observer.git, DirectoryCopy::of(self.observer)) {
-            (Some(git), _) => git.ignored()?,
-            (None, Some(copy)) => copy.origin.restricted.clone(),
-            (None, None) => Paths::default(),
-        };
-
-        let secrets = self.views.local.project.secret_files();
-        restricted.extend(secrets.filter_map(|file| workspace.inside(&file)));
-        Ok(restricted)
-    }
-
-    /// Returns the links on the way to the `needed` paths whose targets other hosts would lack.
-    ///
-    /// A link further down in a mounted directory stays a link, because the container resolves it.
-    fn outside_links(&self, needed: &Paths) -> Paths {
-        let mut links = Paths::default();
-        for path in needed.iter().flat_map(|path| path.ancestors()) {
-            let link = self.root().join(path);
-            let Ok(target) = link.read_link() else { continue };
-            let Ok(real) = link.canonicalize() else { continue };
-
-            let is_direct = real == normalise(&link.with_file_name("").join(&target));
-            let stays_inside = is_direct && !leaves_project(path, &target);
-            let is_on_every_host = is_provided_by_host(&real)
-                || self
-                    .placement
-                    .layout
-                    .state
-                    .shared_paths
-                    .iter()
-                    .any(|shared| normalise(&link) == Path::new(shared));
-            let is_input = self.views.local.inputs.has_within(path);
-
-            if !stays_inside && (is_input || !is_on_every_host) && (real.is_file() || real.is_dir())
-            {
-                links.insert(path);
+    /// Finds the paths that some host once got, and that this directory no longer has.
+    fn read_deleted(&mut self, data: &Paths) -> anyhow::Result<()> {
+        let copy = DirectoryCopy::of(self.observer);
+        let records = self.observer.fleet.others().map(|host| &host.files);
+        for path in records.flat_map(|record| record.versions.keys().chain(record.seeded.keys())) {
+            let is_known = self.directory.tree.contains_key(path) || data.covers(path);
+            if is_known || copy.is_some_and(|copy| copy.lacks(path)) {
+                continue;
             }
-        }
-        links
-    }
 
-    fn compare(&self, host: &Host, selection: &Selection) -> anyhow::Result<Comparison> {
-        let workspace = self.observer.workspace();
-        let needed = self.needed_on(host.id);
-        let inputs = &self.views.of(host.id).inputs;
-        let accounts =
-            Accounts::read(host, self.observer.connections.to(host.id), &selection.tree)?;
-
-        let mut wanted = Tree::new();
-        for (path, entry) in &selection.tree {
-            if !selection.restricted.covers(path) || needed.overlaps(path) {
-                let owner = accounts.owner(path, entry, &selection.mounted, inputs);
-                wanted.insert(path.clone(), Entry { owner, ..entry.clone() });
+            match if_present(self.root.join(path).symlink_metadata()) {
+                Ok(None) => drop(self.directory.deleted.insert(path)),
+                // No host gets the path, and the operator cannot have deleted it.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                Err(error) => return Err(error).context(format!("cannot read {}", path.display())),
+                Ok(Some(_)) => {}
             }
         }
 
-        let recorded = host.files.versions.keys();
-        let deleted: Paths = recorded.filter(|path| self.is_deleted(path, selection)).collect();
-        let ignored = match self.observer.git {
-            // Git refuses to look below a link or into a submodule. Assume the worst then.
-            Some(git) if !deleted.is_empty() => {
-                git.ignored_among(&deleted).unwrap_or_else(|_| deleted.clone())
-            }
-            _ => Paths::default(),
-        };
-
-        let remote = self.observer.describe(host, wanted.keys().chain(&deleted).collect())?;
-        let has_files = remote.keys().any(|path| path != Path::new("."));
-        let safe_paths =
-            self.can_write_everything(host, has_files).then(|| self.safe_paths(host.id));
-        let mut writable: Paths = self.project_files.iter().map(|file| &file.path).collect();
-        if safe_paths.is_some() {
-            writable.insert(".");
+        if let Some(git) = self.observer.git {
+            self.directory.ignored = git.ignored_among(&self.directory.deleted)?;
         }
-
-        Ok(Comparison {
-            wanted,
-            remote,
-            record: host.files.clone(),
-            sender: format!("{}:{}", self.observer.fleet.here, self.root().display()),
-            login: accounts.login,
-            compose_files: workspace.originals.iter().map(dotted).collect(),
-            mounted: selection.mounted.clone(),
-            writable,
-            data: self.data.clone(),
-            deleted,
-            ignored,
-            safe_paths,
-        })
+        Ok(())
     }
 
-    /// Returns whether this directory no longer has a path that a host once got.
-    fn is_deleted(&self, path: &Path, selection: &Selection) -> bool {
-        if selection.tree.contains_key(path)
-            || DirectoryCopy::of(self.observer).is_some_and(|copy| copy.lacks(path))
-        {
-            return false;
+    /// Lists the files that the operator may edit, in the paths that leave this host as data.
+    fn read_editable(&mut self, data: &DataPlan) -> anyhow::Result<()> {
+        let here = self.observer.fleet.here;
+        for transfer in data.transfers().iter().filter(|transfer| transfer.from == here) {
+            let Item::ProjectPath(path) = &data.items[transfer.item].item else { continue };
+            let path = dotted(path);
+
+            let editable = &mut self.directory.editable;
+            editable.extend(self.observer.git.iter().flat_map(|git| git.files_in(&path)));
+            editable.extend(&small_content(self.root, &path)?);
         }
-        self.root().join(path).symlink_metadata().is_err_and(|error| {
-            matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
-        })
+        Ok(())
     }
+}
 
-    /// Returns whether a service on `host` can write the whole directory, or could do so earlier.
-    fn can_write_everything(&self, host: &Host, has_files: bool) -> bool {
-        let mut mounts = host.own_containers().flat_map(|container| &container.mounts);
-        let is_written = mounts.any(|mount| mount.is_writable && mount.source == host.directory);
-        let was_written = inventory::hosts_that_write(self.placement, self.observer.workspace())
-            .contains(&host.id);
-        is_written || (was_written && has_files)
-    }
+/// Returns the entries at and below `path`, or none if they may be a database's.
+fn small_content(root: &Path, path: &Path) -> anyhow::Result<Paths> {
+    let mut count = 0;
+    let listing = tree::walk(root, path, &mut |_| {
+        count += 1;
+        if count > MAX_EDITABLE_FILES { Visit::Skip } else { Visit::Include }
+    });
 
-    /// Returns the files that Git tracks or Compose reads. In a directory that a service can write,
-    /// any other may be its data: a database would replay a journal that was copied from here.
-    fn safe_paths(&self, host: NodeId) -> Paths {
-        let mut paths = self.views.of(host).inputs.clone();
-        if let Some(git) = &self.observer.git {
-            paths.extend(git.files_in(Path::new(".")));
-        }
-        paths
-    }
+    let is_forbidden = |error: &anyhow::Error| {
+        error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::PermissionDenied)
+    };
+    let listing = match listing {
+        Err(error) if is_forbidden(&error) => return Ok(Paths::default()),
+        result => result?,
+    };
 
-    /// Returns the files in `wanted` that a service on `host` will find with another owner.
-    fn reowned(&self, host: NodeId, wanted: &Tree, selection: &Selection) -> Paths {
-        let inputs = &self.views.of(host).inputs;
-        let mut paths: Paths = wanted.keys().collect();
-        paths.retain(|path| {
-            let has_other_owner = wanted[path].owner != selection.tree[path].owner;
-            has_other_owner && selection.mounted.covers(path) && inputs.has_within(path)
-        });
-        paths
-    }
-
-    /// Returns what a deployment from the host's copy must know about this directory.
-    fn origin_for(&self, host: &Host, selection: &Selection) -> Option<Origin> {
-        let original = match DirectoryCopy::of(self.observer) {
-            Some(copy) if copy.is_original(host.id) => return None,
-            Some(copy) => copy.origin.clone(),
-            None => Origin::new(
-                self.observer.fleet.here,
-                &self.observer.fleet.local().name,
-                self.root(),
-            ),
-        };
-        Some(Origin {
-            tracked: self.tracked().map(|file| &file.path).collect(),
-            restricted: selection.restricted.clone(),
-            needed: self.needed_on(host.id),
-            sources: self.sources.clone(),
-            ..original
-        })
-    }
-
-    fn tracked(&self) -> impl Iterator<Item = &ProjectFile> {
-        self.project_files.iter().filter(|file| file.evidence == Evidence::Tracked)
-    }
-
-    /// Records this host's tracked writable files as deployed. An uncommitted edit that has been
-    /// deployed then stays a project file when its service comes to this host.
-    fn local_record(&self) -> anyhow::Result<FilesRecord> {
-        let mut record = self.observer.fleet.local().files.clone();
-        for file in self.tracked() {
-            let tree = tree::read(self.root(), &file.path, &mut |_| Visit::Include)?;
-            let versions: BTreeMap<_, _> = tree
-                .into_iter()
-                .map(|(path, entry)| (path, [entry.version()].into()))
-                .collect_tree();
-            record.versions.extend(versions);
-        }
-        Ok(record)
-    }
+    let bytes: u64 = listing.values().map(|metadata| metadata.len()).sum();
+    let is_small = count <= MAX_EDITABLE_FILES && bytes <= MAX_EDITABLE_BYTES;
+    Ok(if is_small { listing.keys().collect() } else { Paths::default() })
 }

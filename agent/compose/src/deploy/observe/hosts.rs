@@ -15,6 +15,7 @@ use weft_remote::Disconnected;
 use weft_shell::command;
 use weft_terminal::consent;
 
+use super::remote_files;
 use crate::{
     deploy::{
         connections::{Connections, Login, in_parallel},
@@ -112,11 +113,15 @@ fn inspect(
     here: NodeId,
 ) -> anyhow::Result<Host> {
     let Inspection { system, containers, volumes, networks } = connection.call(InspectHost)?;
-    let names =
-        [records::DEPLOYMENT, records::DATA, records::FILES, records::IMAGES, records::MOUNTS];
-    let mut texts =
-        connection.call(ReadRecords { names: names.map(Into::into).into() })?.into_iter();
+
     let project = &workspace.project;
+    let cached_files = remote_files::cached_record(project, member.id, connection)?;
+    let mut names = vec![records::DEPLOYMENT, records::DATA, records::IMAGES, records::MOUNTS];
+    if cached_files.is_none() {
+        names.push(records::FILES);
+    }
+    let names = names.into_iter().map(Into::into).collect();
+    let mut texts = connection.call(ReadRecords { names })?.into_iter();
     let deployment = parse_record(texts.next().flatten(), project)?;
     let recorded_copies: DataRecord = parse_record(texts.next().flatten(), project)?;
 
@@ -136,9 +141,9 @@ fn inspect(
         deployment,
         copies: recorded_copies.copies(),
         recorded_copies,
-        files: parse_record(texts.next().flatten(), project)?,
         images: parse_record(texts.next().flatten(), project)?,
         mounts: parse_record(texts.next().flatten(), project)?,
+        files: parse_record(texts.next().flatten().or(cached_files), project)?,
         readings: Readings::default(),
     };
     if member.id != here {

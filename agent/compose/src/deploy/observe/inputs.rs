@@ -1,43 +1,90 @@
 //! Finds the files that Compose reads when it loads a project.
 //!
 //! Compose lists no included or extended files, and its older versions list no `env_file` either.
-//! This module therefore reads those names from the Compose files, without interpolation.
+//! This module therefore reads those names from the Compose files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use weft_executor::paths::{Paths, dotted, normalise};
 use weft_host::text_file;
 use yaml_serde::Value;
 
-use crate::{deploy::facts::workspace::Workspace, read::yaml};
+use super::mirror;
+use crate::{
+    deploy::facts::workspace::Workspace,
+    read::{program::Program, yaml},
+};
 
-/// Returns the inputs in the project's directory. `.env` is one even if it does not exist.
-pub(crate) fn find(workspace: &Workspace) -> anyhow::Result<Paths> {
-    let mut inputs: Paths = workspace.compose_inputs().map(dotted).collect();
+#[derive(Default)]
+pub(super) struct Inputs {
+    /// The inputs in the project's directory. `.env` is one even if it does not exist.
+    pub(super) inside: Paths,
+    /// The named files that do not exist. Each path is absolute, or relative to the project.
+    pub(super) absent: Paths,
+}
+
+/// Searches the [mirror] whose root directory is `root`, from which `program` reads the project.
+pub(super) fn find(
+    program: &Program,
+    workspace: &Workspace,
+    root: &Path,
+) -> anyhow::Result<Inputs> {
+    let directory = mirror::place(root, &workspace.directory);
+    let inside = workspace.compose_inputs().map(dotted).collect();
+    let mut search = Search { workspace, root, inputs: Inputs { inside, ..Inputs::default() } };
     let mut unread: Vec<_> = workspace.originals.iter().map(dotted).collect();
 
     while let Some(file) = unread.pop() {
-        let absolute = workspace.directory.join(&file);
-        let references = References::read(&absolute)
+        let references = References::read(&directory.join(&file))
+            .and_then(|references| references.interpolated(program, &directory))
             .with_context(|| format!("cannot find the files that {} names", file.display()))?;
 
-        // A name is relative to the file that has it, or in an override to the project.
-        let existing = |name: &String| {
-            [absolute.with_file_name("").join(name), workspace.directory.join(name)]
-                .into_iter()
-                .filter(|candidate| candidate.is_file())
-                .filter_map(|candidate| workspace.inside(&normalise(&candidate)))
-        };
-        inputs.extend(references.value_files.iter().flat_map(existing));
-        for path in references.compose_files.iter().flat_map(existing) {
-            if inputs.insert(&path) {
-                inputs.insert(path.with_file_name(".env"));
-                unread.push(path);
+        for name in &references.value_files {
+            let paths = search.locate(name, &file);
+            search.inputs.inside.extend(paths);
+        }
+        for name in &references.compose_files {
+            for path in search.locate(name, &file) {
+                if search.inputs.inside.insert(&path) {
+                    search.inputs.inside.insert(path.with_file_name(".env"));
+                    unread.push(path);
+                }
             }
         }
     }
-    Ok(inputs)
+    Ok(search.inputs)
+}
+
+struct Search<'a> {
+    workspace: &'a Workspace,
+    root: &'a Path,
+    inputs: Inputs,
+}
+
+impl Search<'_> {
+    /// Returns the files in the project that `name` can mean, and notes if it leads nowhere. A name is
+    /// relative to the `file` that has it, or in an override to the project.
+    fn locate(&mut self, name: &str, file: &Path) -> Vec<PathBuf> {
+        let name = Path::new(name);
+        let name = name
+            .strip_prefix(self.root)
+            .map_or_else(|_| name.into(), |rest| Path::new("/").join(rest));
+        let candidates = [dotted(file.with_file_name("").join(&name)), dotted(name)];
+
+        let mut existing = Vec::new();
+        for candidate in &candidates {
+            let absolute = normalise(&self.workspace.directory.join(candidate));
+            if mirror::place(self.root, &absolute).is_file() {
+                existing.push(absolute);
+            }
+        }
+
+        if existing.is_empty() {
+            self.inputs.absent.extend(candidates);
+        }
+        existing.iter().filter_map(|path| self.workspace.inside(path)).collect()
+    }
 }
 
 /// The names of the files to which one Compose file refers.
@@ -54,6 +101,17 @@ impl References {
         Ok(Self::parse(&text_file::read(path)?)?)
     }
 
+    fn interpolated(mut self, program: &Program, directory: &Path) -> anyhow::Result<Self> {
+        for names in [&mut self.compose_files, &mut self.value_files] {
+            if names.iter().any(|name| name.contains('$')) {
+                // An included file can require a variable that only its own `.env` has.
+                let optional: Vec<_> = names.iter().map(|name| name.replace(":?", ":-")).collect();
+                *names = program.interpolate(directory, &optional)?;
+            }
+        }
+        Ok(self)
+    }
+
     fn parse(text: &str) -> yaml_serde::Result<Self> {
         let mut references = Self::default();
         for mut document in yaml::parse(text)? {
@@ -67,6 +125,8 @@ impl References {
         for include in document["include"].as_sequence().into_iter().flatten() {
             self.compose_files.extend(names(include));
             self.value_files.extend(names(&include["env_file"]));
+            let directories = names(&include["project_directory"]);
+            self.value_files.extend(directories.iter().map(|name| format!("{name}/.env")));
         }
 
         for (_, service) in document["services"].as_mapping().into_iter().flatten() {

@@ -1,7 +1,8 @@
 //! The means with which the project's files are read, here and on the other hosts.
 
-use weft_executor::{paths::Paths, protocol::files::DescribeFiles, tree::Tree};
+use weft_executor::{paths::Paths, tree::Tree};
 
+use super::remote_files;
 use crate::{
     deploy::{
         connections::Connections,
@@ -32,8 +33,6 @@ impl<'a> Observer<'a> {
 
     /// Returns the entries that `host` has at `paths`.
     pub(super) fn describe(&self, host: &Host, paths: Paths) -> anyhow::Result<Tree> {
-        self.connections
-            .to(host.id)
-            .call(DescribeFiles { directory: host.directory.clone(), paths })
+        remote_files::describe(host, self.connections.to(host.id), paths)
     }
 }

@@ -1,12 +1,11 @@
 //! Recognises a directory that a deployment has created, and knows what it lacks.
 //!
-//! Such a copy has no `.git`, and only those secrets and ignored files that its host needs. The
+//! Such a copy has no `.git`, and only those secrets and untracked files that its host needs. The
 //! deployment that made it has recorded what Git would otherwise report.
 
 use std::path::Path;
 
 use weft_executor::paths::Paths;
-use weft_model::NodeId;
 
 use super::observer::Observer;
 use crate::deploy::facts::records::Origin;
@@ -34,10 +33,6 @@ impl<'a> DirectoryCopy<'a> {
         })
     }
 
-    pub(crate) fn is_original(self, host: NodeId) -> bool {
-        self.origin.node == host
-    }
-
     /// Returns whether the original counted the writable `path` as a project file.
     pub(crate) fn is_tracked(self, path: &Path) -> bool {
         self.origin.tracked.contains(path)
@@ -55,10 +50,5 @@ impl<'a> DirectoryCopy<'a> {
         let below = self.origin.restricted.iter().filter(|other| other.starts_with(path));
         let candidates = below.map(AsRef::as_ref).chain([path]);
         candidates.filter(|candidate| self.lacks(candidate)).collect()
-    }
-
-    /// Returns the error for a deployment that needs `what`.
-    pub(crate) fn refusal(self, what: &str) -> anyhow::Error {
-        self.origin.refusal(what)
     }
 }

@@ -7,12 +7,12 @@ mod dockerignore;
 use std::{collections::BTreeSet, path::Path};
 
 use weft_executor::{
-    paths::{Paths, normalise},
+    paths::{Paths, dotted, normalise},
     protocol::images::canonical_tag,
 };
 
 use self::{
-    context::{NonSources, WritableDirectory},
+    context::{BuildContext, NonSources, WritableDirectory},
     recipe::Reader,
 };
 use super::{observer::Observer, origin::DirectoryCopy};
@@ -104,4 +104,31 @@ fn non_sources(placement: &Placement<'_>, plan: &DataPlan, observer: &Observer<'
     let writable_directory = is_writable
         .then(|| WritableDirectory { path: workspace.directory.clone(), sources: sources() });
     NonSources { data, generated: absolute(&workspace.generated()), writable_directory }
+}
+
+/// Lists the sources in the build contexts that are subdirectories of the project. `data` is relative.
+pub(super) fn sources_below(facts: &Facts, data: &Paths) -> anyhow::Result<Paths> {
+    let workspace = &facts.fleet.workspace;
+    let data = data.iter().map(|path| normalise(&workspace.directory.join(path))).collect();
+    let others = NonSources { data, ..NonSources::default() };
+
+    let mut sources = Paths::default();
+    for build in
+        facts.views.local.project.services.values().filter_map(|service| service.build.as_ref())
+    {
+        let main = build["context"].as_str();
+        let dockerfile =
+            main.zip(build["dockerfile"].as_str()).map(|(root, name)| Path::new(root).join(name));
+        let additional = build["additional_contexts"].as_object().into_iter().flatten();
+
+        for root in main.into_iter().chain(additional.filter_map(|(_, root)| root.as_str())) {
+            let inside = workspace.inside(Path::new(root));
+            let Some(inside) = inside.filter(|path| path != Path::new(".")) else { continue };
+
+            let dockerfile = dockerfile.as_deref().filter(|_| Some(root) == main);
+            let tree = BuildContext::open(Path::new(root), dockerfile)?.sources(&others)?;
+            sources.extend(tree.keys().map(|path| dotted(inside.join(path))));
+        }
+    }
+    Ok(sources)
 }

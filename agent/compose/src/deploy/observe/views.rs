@@ -1,64 +1,158 @@
 //! Loads the project as each host will see it after the deployment.
 
-use std::{fs, os::unix::fs::symlink, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
-use anyhow::Context as _;
+use anyhow::anyhow;
 use serde_json::Value;
 use weft_executor::{
-    Connection,
     paths::{Paths, dotted, normalise},
     protocol::files::ReadFiles,
     tree::{self, Tree, Visit},
 };
 use weft_model::CollectTree as _;
 
-use super::{inputs, observer::Observer};
+use super::{inputs, mirror, observer::Observer};
 use crate::{
     deploy::{
         facts::{
-            files::Comparison,
             host::Host,
             views::{View, Views},
             workspace::Workspace,
         },
-        plan::files::update::Action,
+        plan::files::update::{Action, Comparison},
     },
     read::{program::Program, project::Project},
 };
 
 /// `program` must load the user's files, followed by weft's settings.
 pub(super) fn read(program: &Program, observer: &Observer<'_>) -> anyhow::Result<Views> {
-    let workspace = observer.workspace();
-    let local = load(program, workspace, Path::new("/"))?;
+    let local = load(program, observer.workspace(), Path::new("/"))?;
 
-    let mut wanted = Tree::new();
-    for input in &local.inputs {
-        wanted.extend(tree::read(&workspace.directory, input, &mut |_| Visit::Follow)?);
-    }
-
-    let views = observer.connections.read_each(
-        observer.fleet.others(),
-        "the configuration",
-        |host, connection| {
-            let edited = edited_inputs(
-                host,
-                observer.describe(host, local.inputs.clone())?,
-                &wanted,
-                workspace,
-            );
-            if edited.is_empty() {
-                return Ok(None);
-            }
-
-            // The edits can refer to files that only the host has. Plan with this host's view then.
-            // The host's own Compose checks its configuration before any service stops.
-            let mirror = tempfile::tempdir().context("cannot create a temporary directory")?;
-            write_mirror(mirror.path(), &edited, host, connection, workspace)?;
-            Ok(load(program, workspace, mirror.path()).ok())
-        },
-    )?;
+    let hosts = observer.fleet.others();
+    let views = observer.connections.read_each(hosts, "the configuration", |host, _| {
+        OwnFiles { host, observer, texts: BTreeMap::new(), absent: Paths::default() }
+            .load_view(program, &local.inputs)
+    })?;
     let others = views.into_iter().filter_map(|(host, view)| Some((host, view?))).collect_tree();
     Ok(Views { local, others })
+}
+
+/// The inputs of Compose of which another host has its own version.
+struct OwnFiles<'a> {
+    host: &'a Host,
+    observer: &'a Observer<'a>,
+    /// Each text by the absolute path that it would have here.
+    texts: BTreeMap<PathBuf, String>,
+    /// The paths outside the project that those files name, and that do not exist here.
+    absent: Paths,
+}
+
+impl OwnFiles<'_> {
+    /// Returns `None` if the host will have this host's `inputs`.
+    fn load_view(mut self, program: &Program, inputs: &Paths) -> anyhow::Result<Option<View>> {
+        let workspace = self.observer.workspace();
+        self.fetch(&self.edited_among(inputs)?)?;
+        if self.texts.is_empty() {
+            return Ok(None);
+        }
+
+        // The host's files can name further ones, which may exist only there.
+        loop {
+            let mirror = mirror::create(&self.texts, &self.absent)?;
+            let root = mirror.path();
+            let found =
+                inputs::find(&program.in_mirror(root, &workspace.project)?, workspace, root)
+                    .map_err(|error| self.refusal(&error, root))?;
+
+            let mut inside = found.inside;
+            let mut outside = Paths::default();
+            for path in &found.absent {
+                match workspace.inside(&self.absolute(path)) {
+                    Some(path) => inside.insert(path),
+                    None => outside.insert(path),
+                };
+            }
+            self.absent.extend(&outside);
+
+            let known = self.texts.len();
+            self.fetch(&self.edited_among(&inside)?)?;
+            self.fetch(&outside)?;
+            if self.texts.len() == known {
+                let view = load(program, workspace, root);
+                return view.map(Some).map_err(|error| self.refusal(&error, root));
+            }
+        }
+    }
+
+    /// Returns those of `paths` of which the host will keep its own version.
+    fn edited_among(&self, paths: &Paths) -> anyhow::Result<Paths> {
+        let workspace = self.observer.workspace();
+        let mut wanted = Tree::new();
+        for path in paths {
+            wanted.extend(tree::read(&workspace.directory, path, &mut |_| Visit::Follow)?);
+        }
+        let comparison = Comparison {
+            remote: self.observer.describe(self.host, paths.clone())?,
+            record: self.host.files.clone(),
+            compose_files: workspace.originals.iter().map(dotted).collect(),
+            ..Comparison::default()
+        };
+
+        let mut edited = Paths::default();
+        for (path, remote) in comparison.remote.iter().filter(|(_, entry)| !entry.is_directory()) {
+            let is_kept = match wanted.get(path) {
+                Some(entry) => comparison.action(path, entry) == Action::Keep,
+                // A deployment removes only the files that it has sent as the project's.
+                None => {
+                    !comparison.is_unedited(path, remote)
+                        || !self.host.files.versions.contains_key(path)
+                }
+            };
+            if is_kept {
+                edited.insert(path);
+            }
+        }
+        Ok(edited)
+    }
+
+    /// Adds those of `paths` that the host has. A relative one is in the project's directory.
+    fn fetch(&mut self, paths: &Paths) -> anyhow::Result<()> {
+        let mut new = paths.clone();
+        new.retain(|path| !self.texts.contains_key(&self.absolute(path)));
+        if new.is_empty() {
+            return Ok(());
+        }
+
+        let on_host = new.iter().map(|path| Path::new(&self.host.directory).join(path));
+        let request = ReadFiles { paths: on_host.map(|path| path.display().to_string()).collect() };
+        let files = self.observer.connections.to(self.host.id).call(request)?;
+        for (path, file) in new.iter().zip(files) {
+            if let Some(file) = file {
+                self.texts.insert(self.absolute(path), file.text);
+            }
+        }
+        Ok(())
+    }
+
+    fn absolute(&self, path: &Path) -> PathBuf {
+        normalise(&self.observer.workspace().directory.join(path))
+    }
+
+    /// Explains why the project does not load from the mirror at `root`.
+    fn refusal(&self, error: &anyhow::Error, root: &Path) -> anyhow::Error {
+        let workspace = self.observer.workspace();
+        let files: Paths = self.texts.keys().filter_map(|path| workspace.inside(path)).collect();
+        let reason = format!("{error:#}").replace(&*root.to_string_lossy(), "");
+        anyhow!(
+            "the project does not load with its edited {}; correct that in {} there, or remove it to \
+             get this host's version\n{reason}",
+            files.describe(),
+            self.host.directory
+        )
+    }
 }
 
 /// Loads the project from a mirror of the file system whose root directory is `root`.
@@ -74,7 +168,7 @@ fn load(program: &Program, workspace: &Workspace, root: &Path) -> anyhow::Result
     if let Ok(unresolved) = program.parse(&["--profile", "*", "config", "--no-env-resolution"]) {
         variable_files.extend(env_files(&unmirrored(unresolved)?));
     }
-    let mut inputs = inputs::find(workspace)?;
+    let mut inputs = inputs::find(&program, workspace, root)?.inside;
     for profile in project.services.values().filter_map(|service| service.seccomp_profile()) {
         inputs.extend(workspace.inside(&normalise(&workspace.directory.join(profile))));
     }
@@ -95,57 +189,4 @@ fn env_files(project: &Project) -> impl Iterator<Item = &Path> {
     let services = project.document["services"].as_object().into_iter().flatten();
     let entries = services.filter_map(|(_, service)| service["env_file"].as_array()).flatten();
     entries.filter_map(|entry| entry.get("path").unwrap_or(entry).as_str()).map(Path::new)
-}
-
-/// Returns the inputs in `remote` of which the host keeps its own version. `wanted` has this host's.
-fn edited_inputs(host: &Host, remote: Tree, wanted: &Tree, workspace: &Workspace) -> Paths {
-    let comparison = Comparison {
-        remote,
-        record: host.files.clone(),
-        compose_files: workspace.originals.iter().map(dotted).collect(),
-        ..Comparison::default()
-    };
-
-    let mut edited = Paths::default();
-    for (path, remote) in &comparison.remote {
-        let is_kept = match wanted.get(path) {
-            Some(entry) => comparison.action(path, entry) == Action::Keep,
-            None => !comparison.is_unedited(path, remote),
-        };
-        if is_kept {
-            edited.insert(path);
-        }
-    }
-    edited
-}
-
-/// Fills `mirror` with links to this host's file system, but with the host's `edited` files.
-fn write_mirror(
-    mirror: &Path,
-    edited: &Paths,
-    host: &Host,
-    connection: &Connection,
-    workspace: &Workspace,
-) -> anyhow::Result<()> {
-    let mirrored = |path: &Path| mirror.join(path.strip_prefix("/").unwrap_or(path));
-
-    let mut directories = Paths::default();
-    for path in edited {
-        let absolute = normalise(&workspace.directory.join(path));
-        directories.extend(absolute.ancestors().skip(1));
-
-        let paths = vec![host.path(&path.to_string_lossy())];
-        let file = connection.call(ReadFiles { paths })?.pop().flatten();
-        let text = file.with_context(|| format!("{} is missing", path.display()))?.text;
-        fs::create_dir_all(mirrored(&absolute.with_file_name("")))?;
-        fs::write(mirrored(&absolute), text)?;
-    }
-
-    for entry in directories.iter().flat_map(fs::read_dir).flatten().flatten() {
-        let link = mirrored(&entry.path());
-        if !link.exists() {
-            symlink(entry.path(), link)?;
-        }
-    }
-    Ok(())
 }

@@ -10,13 +10,12 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 use weft_model::CollectTree as _;
-use weft_terminal::output::{self, join_with_and};
+use weft_terminal::output::join_with_and;
 
 use crate::{
     deploy::facts::workspace::Workspace,
     read::{
         files::Files,
-        git::Git,
         program::{Program, stdout},
         project::Project,
     },
@@ -82,14 +81,6 @@ pub(crate) fn read(
         selection_name: inside(&files.selection()?.path)?,
         options,
         directory,
-    })
-}
-
-/// Returns `None` unless the directory is part of a checkout.
-pub(super) fn open_git(directory: &Path) -> Option<Git> {
-    Git::open(directory).unwrap_or_else(|error| {
-        output::warn(format_args!("tracked and ignored files count like any others: {error:#}"));
-        None
     })
 }
 

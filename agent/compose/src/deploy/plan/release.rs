@@ -72,7 +72,7 @@ impl<'a> Release<'a> {
         // Build each base before the images that start from it.
         images.supplies.sort_by_key(|supply| supply.recipe.map(|recipe| recipes.all[recipe].depth));
 
-        let updates = files::updates(&facts.files, fleet, &data);
+        let updates = files::updates(facts, placement, &data)?;
         let orphans = orphans(placement, fleet, views);
         let layout = Layout { encrypts_new: facts.review.encrypts_new, ..placement.layout.clone() };
         let mut release =

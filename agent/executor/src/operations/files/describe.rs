@@ -11,11 +11,20 @@ use std::{
 use anyhow::Context as _;
 use weft_host::container::volumes::PLACEHOLDER;
 
+use super::record;
 use crate::{
     index::{self, checksum},
-    operations::{Account, Operation, step::Step},
+    operations::{
+        Account, Operation,
+        data::store_for,
+        is_on_file_server,
+        step::{Host, Step},
+    },
     paths::Paths,
-    protocol::files::{DescribeFiles, ListFiles, Stamp, StampFiles},
+    protocol::files::{
+        Abridged, DescribeFiles, Description, SaveIndex, Stamp, StampFiles, Versions,
+        versions_checksum,
+    },
     tree::{Content, Entry, Tree, if_present, unreadable},
 };
 
@@ -29,21 +38,28 @@ const UNREADABLE: &str = "unreadable";
 impl Operation for DescribeFiles {
     const IS_CANCELLABLE: bool = true;
 
-    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Tree> {
-        index::load(&step.host.project);
-        let mut tree = Tree::new();
-        for path in &self.paths {
-            step.host.check()?;
-            let entry = if_present(describe(&Path::new(&self.directory).join(path)))
-                .with_context(|| unreadable(path))?;
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Option<Description>> {
+        let recorded = match &self.recorded {
+            Some(checksum) => {
+                record::versions(step)?.filter(|versions| versions_checksum(versions) == *checksum)
+            }
+            None => Some(Versions::new()),
+        };
+        let Some(recorded) = recorded else { return Ok(None) };
 
-            if let Some(entry) = entry
-                && entry.content != Content::Link(PLACEHOLDER.into())
-            {
-                tree.insert(path.clone(), entry);
+        let root = Path::new(&self.directory);
+        let mut paths = self.paths;
+        paths.extend(recorded.keys());
+
+        let mut with_other_files = Paths::default();
+        for path in &self.searched {
+            if has_other_files(root, path, &paths).with_context(|| unreadable(path))? {
+                with_other_files.insert(path);
             }
         }
-        Ok(tree)
+
+        let entries = Abridged::new(describe_all(root, &paths, step.host)?, &recorded);
+        Ok(Some(Description { entries, with_other_files, store: store(root, step.host)? }))
     }
 
     fn account(&self) -> Account<'_> {
@@ -51,42 +67,10 @@ impl Operation for DescribeFiles {
     }
 }
 
-impl Operation for ListFiles {
-    const IS_CANCELLABLE: bool = true;
-
-    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Option<Paths>> {
-        let root = Path::new(&self.directory);
-        let mut files = Paths::default();
-        if if_present(root.join(&self.path).metadata())?.is_none() {
-            return Ok(Some(files));
-        }
-
-        let mut pending = vec![self.path.clone()];
-        while let Some(path) = pending.pop() {
-            step.host.check()?;
-            let absolute = root.join(&path);
-            if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".weft-")) {
-                continue;
-            }
-            let Some(metadata) = if_present(absolute.symlink_metadata())? else { continue };
-
-            if metadata.is_dir() {
-                let children = match fs::read_dir(&absolute) {
-                    Err(error) if is_forbidden(&error) => return Ok(None),
-                    result => if_present(result).with_context(|| unreadable(&path))?,
-                };
-                for child in children.into_iter().flatten() {
-                    pending.push(path.join(child?.file_name()));
-                }
-            } else {
-                files.insert(path);
-            }
-
-            if files.iter().len() > self.limit {
-                return Ok(None);
-            }
-        }
-        Ok(Some(files))
+impl Operation for SaveIndex {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
+        index::save(&step.host.project);
+        Ok(())
     }
 
     fn account(&self) -> Account<'_> {
@@ -113,6 +97,66 @@ impl Operation for StampFiles {
     fn account(&self) -> Account<'_> {
         Account::WriterOf(&self.directory)
     }
+}
+
+fn describe_all(root: &Path, paths: &Paths, host: &Host) -> anyhow::Result<Tree> {
+    index::load(&host.project);
+
+    let mut tree = Tree::new();
+    for path in paths {
+        host.check()?;
+        let entry = if_present(describe(&root.join(path))).with_context(|| unreadable(path))?;
+
+        if let Some(entry) = entry
+            && entry.content != Content::Link(PLACEHOLDER.into())
+        {
+            tree.insert(path.clone(), entry);
+        }
+    }
+    Ok(tree)
+}
+
+/// Returns whether a file at or below `start` is not `known`. A database can have millions of files,
+/// so this stops at the first.
+fn has_other_files(root: &Path, start: &Path, known: &Paths) -> io::Result<bool> {
+    // A placeholder leads nowhere.
+    if if_present(root.join(start).metadata())?.is_none() {
+        return Ok(false);
+    }
+
+    let mut pending = vec![start.to_owned()];
+    while let Some(path) = pending.pop() {
+        let absolute = root.join(&path);
+        if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".weft-")) {
+            continue;
+        }
+        let Some(metadata) = if_present(absolute.symlink_metadata())? else { continue };
+        if !metadata.is_dir() {
+            if known.contains(&path) {
+                continue;
+            }
+            return Ok(true);
+        }
+
+        let children = match fs::read_dir(&absolute) {
+            Err(error) if is_forbidden(&error) => return Ok(true),
+            result => if_present(result)?,
+        };
+        for child in children.into_iter().flatten() {
+            pending.push(path.join(child?.file_name()));
+        }
+    }
+    Ok(false)
+}
+
+/// Returns root's store. A file server can deny root access, so that one's is in the project.
+fn store(root: &Path, host: &Host) -> anyhow::Result<String> {
+    let store = if is_on_file_server(root)? {
+        root.join(".weft-removed")
+    } else {
+        store_for(&host.project, root)?
+    };
+    Ok(store.display().to_string())
 }
 
 fn describe(path: &Path) -> io::Result<Entry> {
@@ -171,9 +215,9 @@ mod tests {
     fn description_omits_placeholders_and_opens_no_pipe() {
         let project = project();
         let paths = ["./conf/a", "./conf/a/below", "./dangling", "./moved", "./moved/a", "./pipe"];
-        let request = DescribeFiles { directory: name(&project), paths: Paths::from_iter(paths) };
 
-        let tree = perform(request, io::empty()).unwrap();
+        let tree = describe_all(project.path(), &Paths::from_iter(paths), &Host::for_test("shop"))
+            .unwrap();
 
         let described = Paths::from_iter(tree.keys());
         assert_eq!(described, Paths::from_iter(["./conf/a", "./dangling", "./pipe"]));
@@ -182,16 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn listing_stops_at_its_limit() {
+    fn search_finds_only_unknown_files() {
         let project = project();
-        let list = |path: &str, limit| {
-            let request = ListFiles { directory: name(&project), path: path.into(), limit };
-            perform(request, io::empty()).unwrap()
+        let search = |path, known| {
+            has_other_files(project.path(), Path::new(path), &Paths::from_iter([known])).unwrap()
         };
 
-        assert_eq!(list("./conf", 1), Some(Paths::from_iter(["./conf/a"])));
-        assert_eq!(list("./conf", 0), None);
-        assert_eq!(list("./moved", 0), Some(Paths::default()));
+        assert!(!search("./conf", "./conf/a"));
+        assert!(search("./conf", "./conf/b"));
+        assert!(!search("./moved", "./conf/a"));
     }
 
     #[test]

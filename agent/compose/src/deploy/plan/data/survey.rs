@@ -282,6 +282,12 @@ impl Surveyed {
         for (id, observation) in &mut self.situation.hosts {
             observation.is_outdated |= path.hosts_with_original.contains(id);
 
+            // Git's version stays in the checkout, where a later commit is not a service's write.
+            if path.clean_checkouts.contains(id) {
+                observation.can_retire = false;
+                observation.is_outdated |= observation.copies.outdated.is_some();
+            }
+
             // A shared place is never retired.
             if let Some(sharing) = path.shared_by.iter().find(|hosts| hosts.contains(id)) {
                 observation.shares_with = sharing - &Nodes::from([*id]);

@@ -8,7 +8,10 @@
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use weft_executor::{
     paths::Paths,
@@ -16,7 +19,37 @@ use weft_executor::{
 };
 use weft_model::CollectTree as _;
 
-use crate::deploy::facts::{files::Comparison, records::FilesRecord};
+use crate::deploy::facts::records::FilesRecord;
+
+/// The files that one host should have, beside those that it has.
+#[derive(Default)]
+pub(crate) struct Comparison {
+    /// The entries that the host should have, with their owners there.
+    pub(crate) wanted: Tree,
+    /// The host's entries at the wanted and the recorded paths.
+    pub(crate) remote: Tree,
+    pub(crate) record: FilesRecord,
+    /// Identifies this directory in the host's record.
+    pub(crate) sender: String,
+    /// The SSH user.
+    pub(crate) login: Owner,
+    pub(crate) compose_files: Paths,
+    /// The paths that any service mounts.
+    pub(crate) mounted: Paths,
+    /// The project's files that a service can write.
+    pub(crate) writable: Paths,
+    pub(crate) data: Paths,
+    /// The recorded paths that this directory no longer has.
+    pub(crate) deleted: Paths,
+    /// Those of the deleted paths that Git would ignore. A fresh checkout lacks them too, so their
+    /// absence does not show that the operator has deleted them.
+    pub(crate) ignored: Paths,
+    /// The recorded paths that an earlier release has sent without need.
+    pub(crate) surplus: Paths,
+    /// Set if a service on the host can write the whole directory. It then has the only paths that
+    /// cannot be that service's data.
+    pub(crate) safe_paths: Option<Paths>,
+}
 
 /// The changes to one host's directory.
 #[derive(Clone, Default)]
@@ -39,6 +72,12 @@ pub(crate) struct Update {
     pub(crate) left: Paths,
     /// The files that are not copied, because they may be a service's data.
     pub(crate) withheld: Paths,
+    /// The files that an earlier release has sent without need. They stay, and leave the record.
+    pub(crate) surplus: Paths,
+    /// The mounted files that lose their owner, because Compose must read them.
+    pub(crate) reowned: Paths,
+    /// The directory in which the host sets files aside.
+    pub(crate) store: String,
     /// The host's record after the update.
     pub(crate) record: FilesRecord,
 }
@@ -85,6 +124,9 @@ impl Comparison {
             if !self.data.covers(path) && !blocked.covers(path) {
                 self.add_deletion(path, &mut update);
             }
+        }
+        for path in &self.surplus {
+            self.add_surplus(path, &mut update);
         }
         update
     }
@@ -221,6 +263,18 @@ impl Comparison {
         }
     }
 
+    /// Names a file once, and never removes it, because the earlier release also recorded the files
+    /// that were already there. It still counts as unedited if the host needs it later.
+    fn add_surplus(&self, path: &PathBuf, update: &mut Update) {
+        update.record.forget(path);
+        let Some(remote) = self.remote.get(path) else { return };
+
+        update.surplus.insert(path);
+        if self.is_unedited(path, remote) {
+            update.record.seeded.insert(path.clone(), remote.version());
+        }
+    }
+
     /// Sets a deleted file aside if that is certainly what the operator wants, and else names it.
     fn add_deletion(&self, path: &PathBuf, update: &mut Update) {
         let Some(remote) = self.remote.get(path).filter(|_| !update.removed.covers(path)) else {
@@ -269,6 +323,7 @@ impl Update {
             pruned: take_paths(&mut self.pruned, test),
             preserved: take_paths(&mut self.preserved, test),
             backed_up: take_paths(&mut self.backed_up, test),
+            store: self.store.clone(),
             record,
             ..Self::default()
         }
@@ -278,6 +333,30 @@ impl Update {
     pub(crate) fn omit(&mut self, present: &FilesRecord, test: &dyn Fn(&Path) -> bool) {
         self.split_off(present, test);
         self.record.adopt(present, test);
+    }
+
+    /// Returns the directory for the files that `deployment` sets aside.
+    pub(crate) fn aside(&self, deployment: &str) -> String {
+        format!("{}/{deployment}.removed", self.store)
+    }
+
+    /// Returns the files that the host gets for the first time, and that are not `tracked`. `present`
+    /// is its record. A directory stands for its files if it is new as well, or if they are many.
+    pub(crate) fn new_untracked(&self, present: &FilesRecord, tracked: Option<&Paths>) -> Paths {
+        let is_tracked = |path: &Path| tracked.is_some_and(|tracked| tracked.has_within(path));
+        let is_new = |path: &&PathBuf| !present.versions.contains_key(*path) && !is_tracked(path);
+        let mut paths: Paths = self.copied.keys().filter(is_new).collect();
+        paths.remove(Path::new("."));
+        let mut paths = paths.outermost();
+
+        let mut counts: BTreeMap<PathBuf, usize> = BTreeMap::new();
+        for directory in paths.iter().filter_map(|path| path.parent()) {
+            *counts.entry(directory.into()).or_default() += 1;
+        }
+        counts
+            .retain(|directory, count| *count > MAX_NAMED_SIBLINGS && directory != Path::new("."));
+        paths.extend(counts.into_keys());
+        paths.outermost()
     }
 
     pub(crate) fn changes_files(&self) -> bool {
@@ -312,5 +391,4 @@ fn take_paths(paths: &mut Paths, test: &dyn Fn(&Path) -> bool) -> Paths {
     taken
 }
 
-/// The directory in the project that has the files which deployments have set aside.
-pub(crate) const ASIDE: &str = ".weft-removed";
+const MAX_NAMED_SIBLINGS: usize = 8;

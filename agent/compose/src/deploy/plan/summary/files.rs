@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use weft_executor::{paths::Paths, protocol::files::BACKUP_SUFFIX};
+use weft_terminal::output::join_with_and;
 
 use super::sections::Sections;
 use crate::deploy::{
     facts::{fleet::Fleet, host::Host},
-    plan::{data::survey::Surveyed, files::update::ASIDE, release::Release, size::size},
+    plan::{data::survey::Surveyed, release::Release, size::size},
 };
 
 pub(crate) fn add(sections: &mut Sections, release: &Release<'_>, fleet: &Fleet) {
@@ -38,6 +39,15 @@ fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
             host.directory
         ));
     }
+    let tracked = &release.facts.files.directory.tracked;
+    let untracked = update.new_untracked(&host.files, tracked.as_ref());
+    if !untracked.is_empty() {
+        let kind = if tracked.is_some() { "the untracked " } else { "" };
+        sections
+            .changes
+            .push(format!("{name} will get {kind}{} for the first time.", list(&untracked)));
+    }
+
     let mut adjusted: Paths = update.adjusted.keys().collect();
     adjusted.retain(|path| path != Path::new(".") || update.copied.is_empty());
     if !adjusted.is_empty() {
@@ -46,9 +56,11 @@ fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
             .push(format!("{name} will change the mode or owner of {}.", adjusted.describe()));
     }
     if !update.removed.is_empty() {
-        sections
-            .changes
-            .push(format!("{name} will move its {} to ./{ASIDE}.", update.removed.describe()));
+        sections.changes.push(format!(
+            "{name} will move its {} to {}.",
+            update.removed.describe(),
+            update.store
+        ));
     }
     for path in &update.backed_up {
         let path = path.display();
@@ -69,6 +81,13 @@ fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
             update.left.describe()
         ));
     }
+    if !update.surplus.is_empty() {
+        sections.risks.push(format!(
+            "{name} does not need {}, which an earlier release of weft may have sent. Remove any \
+             secret among them there, because deployments will neither update nor delete them.",
+            list(&update.surplus.outermost())
+        ));
+    }
     if !update.withheld.is_empty() {
         sections.risks.push(format!(
             "{name} will not get {}, because a service there can write the whole directory.",
@@ -76,13 +95,16 @@ fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
         ));
     }
 
-    let mut reowned = release.facts.files.hosts[&host.id].reowned.clone();
-    reowned.retain(|path| update.copied.contains_key(path));
-    if !reowned.is_empty() {
+    if !update.reowned.is_empty() {
         sections.risks.push(format!(
             "On {name}, {} will belong to the SSH user, because Compose must read it. To keep its \
              owner, log in as root.",
-            reowned.describe()
+            update.reowned.describe()
         ));
     }
+}
+
+/// Names all of `paths`, because any one may be the secret that the operator must notice.
+fn list(paths: &Paths) -> String {
+    join_with_and(paths.iter().map(|path| path.display().to_string()))
 }

@@ -159,6 +159,35 @@ fn writable_directory_gets_only_known_files_and_loses_none() {
 }
 
 /// Returns the comparison with a host that has got these files from this directory.
+#[test]
+fn surplus_is_named_and_forgotten_but_stays_unedited() {
+    let mut comparison = deployed("dump=1 gone=1 site=1");
+    comparison.wanted = from_words("site=1");
+    comparison.surplus = paths("dump gone");
+    comparison.remote.remove(&dotted("gone"));
+
+    let update = comparison.plan();
+    assert_eq!(update.surplus, paths("dump"));
+    assert!(!update.changes_files());
+    assert_eq!(Paths::from_iter(update.record.versions.keys()), paths("site"));
+
+    let wanted = from_words("dump=2");
+    let later = Comparison { wanted, record: update.record, surplus: paths(""), ..comparison };
+    assert!(later.plan().copied.contains_key(&dotted("dump")));
+}
+
+#[test]
+fn each_new_untracked_file_or_its_directory_is_named() {
+    let many: Vec<_> = (0..9).map(|number| format!("old/{number}=1")).collect();
+    let new = "./ .env=2 key=1 src/ src/main=1 src/notes=1 tls/ tls/pem=1 old/";
+    let wanted = from_words(&format!("{new} {}", many.join(" ")));
+    let comparison = Comparison { wanted, ..deployed(".env=1 old/") };
+
+    let named = comparison.plan().new_untracked(&comparison.record, Some(&paths("src/main")));
+
+    assert_eq!(named, paths("key old src/notes tls"));
+}
+
 fn deployed(files: &str) -> Comparison {
     let first =
         Comparison { wanted: from_words(files), sender: "h1".into(), ..Comparison::default() };

@@ -1,0 +1,54 @@
+//! Finds the accounts on another host that have the names of the files' owners.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::Command,
+};
+
+use weft_executor::{Connection, protocol::system::FindAccounts, tree::Tree};
+use weft_model::CollectTree as _;
+
+use crate::{
+    deploy::facts::{files::Namesakes, host::Host},
+    read::program::stdout,
+};
+
+/// Looks up the owners in `tree`. Only a login as root gives files to other accounts.
+pub(super) fn namesakes(
+    host: &Host,
+    connection: &Connection,
+    tree: &Tree,
+) -> anyhow::Result<Namesakes> {
+    if host.system.login.uid != 0 {
+        return Ok(Namesakes::default());
+    }
+
+    let users = local_names("passwd", tree.values().map(|entry| entry.owner.uid).collect_tree());
+    let groups = local_names("group", tree.values().map(|entry| entry.owner.gid).collect_tree());
+    if users.is_empty() && groups.is_empty() {
+        return Ok(Namesakes::default());
+    }
+
+    let remote = connection.call(FindAccounts {
+        users: users.values().cloned().collect_tree(),
+        groups: groups.values().cloned().collect_tree(),
+    })?;
+    Ok(Namesakes { users: by_name(users, &remote.users), groups: by_name(groups, &remote.groups) })
+}
+
+/// Returns the names that this host's `getent` database has for `ids`, apart from root's.
+fn local_names(database: &str, ids: BTreeSet<u32>) -> BTreeMap<u32, String> {
+    let mut names = BTreeMap::new();
+    for id in ids.into_iter().filter(|id| *id != 0) {
+        let entry = stdout(Command::new("getent").args([database, &id.to_string()]));
+        if let Some((name, _)) = entry.as_ref().and_then(|entry| entry.split_once(':')) {
+            names.insert(id, name.into());
+        }
+    }
+    names
+}
+
+/// Maps each local ID to the `remote` one with the same name.
+fn by_name(local: BTreeMap<u32, String>, remote: &BTreeMap<String, u32>) -> BTreeMap<u32, u32> {
+    local.into_iter().filter_map(|(id, name)| Some((id, *remote.get(&name)?))).collect_tree()
+}

@@ -17,5 +17,6 @@ mod releases;
 pub(crate) mod site;
 mod source_guide;
 mod store_guide;
+mod staging;
 mod updates;
 mod upgrade;

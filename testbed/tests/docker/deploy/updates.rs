@@ -21,7 +21,7 @@ volumes: {{uploads: }}"
     site.deploy("--place editor=h2")?.refused(1, &["whole directory", ":ro"])?;
     site.try_sh(1, "COLOUR=red weft compose deploy")?
         .refused(1, &["depends on COLOUR in", ".env"])?;
-    site.try_sh(1, "flock /var/lib/weft-compose weft compose deploy")?
+    site.try_sh(1, "flock /var/lib/weft-compose weft compose deploy --timeout 1s")?
         .refused(1, &["another deployment"])?;
     site.try_sh(1, "echo n | script -qec 'weft compose deploy' /dev/null >&2")?
         .refused(1, &["declined"])?;
@@ -78,7 +78,7 @@ fn update_respects_each_host() -> anyhow::Result<()> {
     }
 
     site.sh(1, "echo COLOUR=pink >.env; sed -i 's/COLOUR/COLOUR, SIZE=2/' compose.yaml")?;
-    site.deploy("--ssh false")?.refused(1, &["h2 is unreachable"])?;
+    site.deploy("--ssh false web")?.refused(1, &["h2 is unreachable"])?;
     let variables = "docker exec shop-web-1 sh -c 'echo $COLOUR $SIZE'";
     assert_eq!(site.sh(1, variables)?, "pink 2");
     site.deploy("")?.ok()?;
@@ -172,7 +172,7 @@ volumes: {{dumps: {{external: true}}}}
     // A profile that only the other host enables fails before any service stops.
     site.sh(2, "echo COMPOSE_PROFILES=backup >>.env")?;
     site.deploy("--place web=h2")?
-        .refused(1, &["on h2 while checking the external network nas"])?;
+        .refused(1, &["backup needs the external network nas, which h2 lacks"])?;
     site.expect_running(&["web", "web"])?;
 
     site.sh(1, "echo COMPOSE_PROFILES=backup >>.env")?;

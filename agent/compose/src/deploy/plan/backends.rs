@@ -27,11 +27,14 @@ impl<'a> Backends<'a> {
 
     /// Returns the time within which weft's check of the service on `host` reports a new failure.
     pub(crate) fn detection_time(&self, host: NodeId, service: &str) -> Duration {
-        let labels =
-            self.endpoints_of(host, service).map(|endpoint| ServiceLabels::parse(&endpoint.labels));
-        let checks = labels.filter_map(|labels| labels.ok()??.check);
+        let mut checks = Vec::new();
+        for endpoint in self.endpoints_of(host, service) {
+            checks.extend(ServiceLabels::parse(&endpoint.labels).ok().flatten().and_then(|labels| labels.check));
+            checks.extend(self.services_of(endpoint).filter_map(|service| service.check.clone()));
+        }
+
         let milliseconds =
-            checks.map(|check| u64::from(check.interval + check.timeout) * u64::from(check.fall));
+            checks.iter().map(|check| u64::from(check.interval + check.timeout) * u64::from(check.fall));
         Duration::from_millis(milliseconds.max().unwrap_or(0))
     }
 

@@ -1,10 +1,10 @@
 //! Gives a task to the services that restart with another: sidecars, and dependents with
-//! `restart: true`.
+//! `restart: true` or `volumes_from`.
 
 use super::unit::{Reason, Task, Unit};
 use crate::read::project::Project;
 
-/// The treatment of the services that have `restart: true` for a replaced one.
+/// The treatment of the dependents of a replaced service, apart from its sidecars.
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(crate) enum Dependents {
     Restart,
@@ -20,12 +20,8 @@ pub(crate) fn add(project: &Project, units: &mut [Unit], dependents: Dependents)
             let leader = units[index].clone();
             for unit in units.iter_mut().filter(|unit| unit.status.is_running && !unit.is_leaving())
             {
-                let follows = dependents == Dependents::Restart
-                    && leader.restarts()
-                    && project.restarts_with(&unit.service, &leader.service);
-                let task = sidecar_task(project, unit, &leader)
-                    .or_else(|| follows.then_some(Task::Restart));
-                let Some(task) = task else { continue };
+                let as_dependent = dependent_task(project, unit, &leader).filter(|_| dependents == Dependents::Restart);
+let Some(task) = sidecar_task(project, unit, &leader).or(as_dependent) else { continue };
 
                 let earlier = unit.task;
                 unit.require(task, Reason::Follows(leader.service.clone()));
@@ -33,6 +29,17 @@ pub(crate) fn add(project: &Project, units: &mut [Unit], dependents: Dependents)
             }
         }
     }
+}
+
+/// Returns the task that `unit` needs because of its dependency `leader`.
+fn dependent_task(project: &Project, unit: &Unit, leader: &Unit) -> Option<Task> {
+    // Compose identifies the source of `volumes_from` by its container.
+    let mut sources = project.services.get(&unit.service)?.volumes_from.iter();
+    let borrows_volumes = sources.any(|source| source.split(':').next() == Some(&leader.service));
+    if borrows_volumes && unit.host == leader.host && matches!(leader.task, Some(Task::Update | Task::Recreate)) {
+        return Some(Task::Update);
+    }
+    (leader.restarts() && project.restarts_with(&unit.service, &leader.service)).then_some(Task::Restart)
 }
 
 /// Returns the task that `unit` needs if it uses the namespaces of `owner`, which end with the
@@ -44,7 +51,8 @@ pub(crate) fn sidecar_task(project: &Project, unit: &Unit, owner: &Unit) -> Opti
     match owner.task? {
         Task::Update | Task::Recreate => Some(Task::Recreate),
         Task::Restart => Some(Task::Restart),
-        Task::Start | Task::Rerun if !owner.status.is_running => Some(Task::Restart),
+        // The owner may have got a new container while it was stopped.
+Task::Start | Task::Rerun if !owner.status.is_running => Some(Task::Recreate),
         Task::Start | Task::Rerun | Task::Refresh | Task::Remove => None,
     }
 }
@@ -89,6 +97,15 @@ mod tests {
     }
 
     #[test]
+    fn borrower_of_volumes_is_replaced_with_their_owner() {
+        let mut units = [running(1, "db", Some(Task::Update)), running(1, "backup", None)];
+
+        add(&project(), &mut units, Dependents::Restart);
+
+        assert_eq!(units[1].task, Some(Task::Update));
+    }
+
+    #[test]
     fn changed_directory_restarts_no_follower() {
         let mut units = [running(1, "db", Some(Task::Refresh)), running(1, "web", None)];
 
@@ -102,6 +119,7 @@ mod tests {
             "db": {},
             "web": {"depends_on": {"db": {"restart": true}}},
             "vpn": {"network_mode": "service:web"},
+            "backup": {"volumes_from": ["db:ro"]},
         });
         Project::from_document(json!({"services": services})).unwrap()
     }

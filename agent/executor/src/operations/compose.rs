@@ -9,7 +9,6 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
-use weft_host::container::naming::{PROJECT, SERVICE};
 
 use self::stage::Stage;
 use super::{
@@ -23,7 +22,6 @@ use crate::protocol::{
         ControlServices, Dependencies, Down, DryRun, DryRunResult, Invocation, ReadComposeUser,
         ReadConfiguration, Recreate, ServiceVerb, Up,
     },
-    docker::{ContainerVerb, ControlContainers},
     system::User,
 };
 
@@ -133,11 +131,6 @@ impl Operation for ControlServices {
         match self.verb {
             ServiceVerb::Stop => command.arg("stop"),
             ServiceVerb::Restart => command.args(["restart", "--no-deps"]),
-            // Compose's `start` would also start the dependencies.
-            ServiceVerb::Start if files_load => {
-                command.args(UP).args(["--detach", "--no-recreate", "--no-deps"])
-            }
-            ServiceVerb::Start => return start_containers(&self.services, step),
         };
         command.args(&self.services);
         run_with_progress(host, command)
@@ -173,22 +166,6 @@ fn select(up: &mut Command, dependencies: Dependencies, services: &[String]) {
         up.arg("--no-deps");
     }
     up.args(services);
-}
-
-fn start_containers(services: &[String], step: &mut Step<'_>) -> anyhow::Result<()> {
-    let mut names = Vec::new();
-    for service in services {
-        let labels = [
-            format!("{PROJECT}={}", step.host.project),
-            format!("{SERVICE}={service}"),
-            "com.docker.compose.oneoff=False".into(),
-        ];
-        let mut docker = step.host.docker();
-        docker.args(["ps", "--all", "--quiet"]);
-        docker.args(labels.map(|label| format!("--filter=label={label}")));
-        names.extend(String::from_utf8_lossy(&step.host.run(&mut docker)?).lines().map(Into::into));
-    }
-    ControlContainers { verb: ContainerVerb::Start, names }.perform(step)
 }
 
 /// Shows Compose's events and warnings as they occur. Its other lines form the error, or else follow

@@ -81,7 +81,6 @@ pub struct ControlServices {
 
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum ServiceVerb {
-    Start,
     Stop,
     Restart,
 }

@@ -69,19 +69,27 @@ fn plan_names_what_compose_replaces() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!(
         "
+x-next: &next weft-test
 services:
   api: {{{IDLE}, deploy: {{replicas: 2}}, ulimits: {{core: 0}}}}
-  db: {{{IDLE}, environment: {{VERSION: one}}, volumes: ['data:/data']}}
+  db: {{<<: {{{IDLE}}}, image: *next, environment: {{VERSION: one}}, volumes: ['data:/data']}}
 volumes: {{data: }}
 networks: {{default: {{labels: {{team: one}}}}}}"
     ))?;
-    site.sh(1, "echo COMPOSE_REMOVE_ORPHANS=true >.env")?;
+    site.sh(1, "echo COMPOSE_REMOVE_ORPHANS=true >.env; docker tag weft-test weft-next")?;
     site.deploy("--place api=h2 --place db=h2")?.ok()?;
 
     let edits = [
         ("VERSION: one", "VERSION: two", "db will restart on h2, because its settings", true),
+        // Only h1 has this tag, so the dry run on h2 must do without it.
+        ("next weft-test", "next weft-next", "db will restart on h2, because its settings", true),
         ("replicas: 2", "replicas: 1", "api will keep only 1 of its replicas on h2", false),
-        ("team: one", "team: two", "db will restart on h2, because the settings of a network", true),
+        (
+            "team: one",
+            "team: two",
+            "db will restart on h2, because the settings of a network",
+            true,
+        ),
     ];
     for (old, new, announcement, restarts_db) in edits {
         let started = || site.sh(2, "docker inspect -f '{{.State.StartedAt}}' shop-db-1");
@@ -125,7 +133,10 @@ volumes: {{data: }}"
     ensure!(plan.contains("proxy will restart on h1, to reconnect to store"), "{plan}");
     assert_eq!(site.sh(2, "docker exec shop-store-1 cat /data/rows")?, "saved");
     eventually(TIMEOUT, "the proxy has the new address", || {
-        site.sh(1, "docker exec shop-proxy-1 sh -c 'getent hosts store | cmp /upstream && ls /ready/yes'")
+        site.sh(
+            1,
+            "docker exec shop-proxy-1 sh -c 'getent hosts store | cmp /upstream && ls /ready/yes'",
+        )
     })?;
     site.lab.finish();
     Ok(())

@@ -34,13 +34,13 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn install(self, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
+    pub(super) fn install(&self, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
         let failure = failed(&host.name, &format!("tagging {}", self.tag));
         if self.moves_tag && !self.tag.contains('@') {
-            host.call(TagImage { id: self.image.id, tag: self.tag.clone() })
+            host.call(TagImage { id: self.image.id.clone(), tag: self.tag.clone() })
                 .context(failure.clone())?;
         }
-        match self.record {
+        match self.record.clone() {
             Some(record) => host.save_built(&self.tag, record).context(failure),
             None => Ok(()),
         }

@@ -224,9 +224,18 @@ impl<'r, 'a> Rollout<'r, 'a> {
     }
 
     fn run_tasks(&mut self, indices: &[usize], install: Installer<'_>) -> anyhow::Result<()> {
-        for &index in indices.iter().filter(|index| self.units[**index].task == Some(Task::Refresh))
-        {
-            self.refreshed.insert(index, None);
+        for &index in indices {
+            if self.units[index].task == Some(Task::Refresh) {
+                self.refreshed.insert(index, None);
+            }
+
+            // These units get the new files now, so they must work before the next host gets them.
+            for sharer in self.units[index].sharers.clone() {
+                if self.units[sharer].is_pending() {
+                    self.units[sharer].is_replaced = true;
+                    self.refreshed.insert(sharer, None);
+                }
+            }
         }
 
         let mut runner = Runner {

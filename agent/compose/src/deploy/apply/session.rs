@@ -126,18 +126,30 @@ impl LiveHost<'_> {
         Ok(())
     }
 
-    /// Stops those of the project's containers that pass `test`.
+    /// Stops those of the project's containers that pass `test`. Compose stops the services with hooks,
+    /// which Docker knows nothing of.
     pub(crate) fn stop(&mut self, test: &dyn Fn(&Container) -> bool) -> anyhow::Result<()> {
-        self.control_with_hooks(ContainerVerb::Stop, ServiceVerb::Stop, &|container| {
-            container.is_running() && test(container)
-        })
+        let is_selected = |container: &Container| container.is_running() && test(container);
+        let hooked = self.hooked_services(&is_selected);
+        if !hooked.is_empty() {
+            self.control_services(ServiceVerb::Stop, hooked)?;
+            self.refresh()?;
+        }
+        self.control(ContainerVerb::Stop, &is_selected)
     }
 
     /// Starts those of the project's containers that pass `test`.
     pub(crate) fn start(&mut self, test: &dyn Fn(&Container) -> bool) -> anyhow::Result<()> {
-        self.control_with_hooks(ContainerVerb::Start, ServiceVerb::Start, &|container| {
-            !container.is_running() && test(container)
-        })
+        let is_selected = |container: &Container| !container.is_running() && test(container);
+        let hooked = self.hooked_services(&is_selected);
+        self.control(ContainerVerb::Start, &is_selected)?;
+
+        // Only a restart runs the hooks and nothing else. Compose's `start` would wait for the
+        // dependencies on other hosts, and its `up` could replace a network.
+        if !hooked.is_empty() {
+            self.control_services(ServiceVerb::Restart, hooked)?;
+        }
+        Ok(())
     }
 
     /// Removes those of the project's containers that pass `test`, but not their volumes. Fails if one
@@ -283,19 +295,8 @@ impl LiveHost<'_> {
         Ok(stored.revision == self.deployment.revision)
     }
 
-    /// Uses Compose for the services with hooks, which Docker knows nothing of.
-    fn control_with_hooks(
-        &mut self,
-        verb: ContainerVerb,
-        with_hooks: ServiceVerb,
-        test: &dyn Fn(&Container) -> bool,
-    ) -> anyhow::Result<()> {
-        let hooked = &self.services_where(test) & &self.workspace.hooked_services;
-        if !hooked.is_empty() {
-            self.control_services(with_hooks, hooked.into_iter().collect())?;
-            self.refresh()?;
-        }
-        self.control(verb, test)
+    fn hooked_services(&self, test: &dyn Fn(&Container) -> bool) -> Vec<String> {
+        self.services_where(test).intersection(&self.workspace.hooked_services).cloned().collect()
     }
 
     fn control(

@@ -161,8 +161,12 @@ impl<'a> Staging<'a> {
         paths: &Paths,
     ) -> anyhow::Result<()> {
         let Some(files) = &mut remainder.files else { return Ok(()) };
-        let part = files.split_off(&host.files, &|path| paths.overlaps(path));
+        let mut rest = files.clone();
+        let part = rest.split_off(&host.files, &|path| paths.overlaps(path));
+
+        // Keep the part until it is installed, because the rollout continues after a failure.
         install::apply(part, host, &self.deployment.release.facts.id)?;
+        *files = rest;
 
         // Keep the versions that were sent, which can differ from the planned ones.
         files.record.adopt(&host.files, &|path| paths.overlaps(path));
@@ -195,8 +199,9 @@ fn install_images(
     remainder: &mut Remainder,
     test: impl Fn(&Delivery) -> bool,
 ) -> anyhow::Result<()> {
-    for delivery in remainder.images.extract_if(.., |delivery| test(delivery)) {
+    for delivery in remainder.images.iter().filter(|delivery| test(delivery)) {
         delivery.install(host)?;
     }
+    remainder.images.retain(|delivery| !test(delivery));
     Ok(())
 }

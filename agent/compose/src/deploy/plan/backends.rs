@@ -29,12 +29,18 @@ impl<'a> Backends<'a> {
     pub(crate) fn detection_time(&self, host: NodeId, service: &str) -> Duration {
         let mut checks = Vec::new();
         for endpoint in self.endpoints_of(host, service) {
-            checks.extend(ServiceLabels::parse(&endpoint.labels).ok().flatten().and_then(|labels| labels.check));
+            checks.extend(
+                ServiceLabels::parse(&endpoint.labels)
+                    .ok()
+                    .flatten()
+                    .and_then(|labels| labels.check),
+            );
             checks.extend(self.services_of(endpoint).filter_map(|service| service.check.clone()));
         }
 
-        let milliseconds =
-            checks.iter().map(|check| u64::from(check.interval + check.timeout) * u64::from(check.fall));
+        let milliseconds = checks
+            .iter()
+            .map(|check| u64::from(check.interval + check.timeout) * u64::from(check.fall));
         Duration::from_millis(milliseconds.max().unwrap_or(0))
     }
 

@@ -1,5 +1,7 @@
 //! The plan of a whole deployment.
 
+use crate::deploy::facts::container::Container;
+use anyhow::bail;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_model::NodeId;
@@ -64,6 +66,7 @@ impl<'a> Deployment<'a> {
             predictions,
             release,
         };
+        deployment.check_held_networks()?;
         deployment.units = deployment.units_with(&deployment.release.images.changes);
         for host in fleet.others() {
             deployment.release.leave_mounts(host, &deployment.held);
@@ -98,6 +101,24 @@ impl<'a> Deployment<'a> {
         } else {
             None
         }
+    }
+
+    /// Fails if a host must replace a network, which would also stop a replica that has to stay.
+    fn check_held_networks(&self) -> anyhow::Result<()> {
+        let fleet = &self.release.facts.fleet;
+        for host in fleet.hosts.values().filter(|host| self.predictions[&host.id].replaces_network)
+        {
+            if let Some(service) =
+                self.held.intersection(&host.services_where(Container::is_running)).next()
+            {
+                bail!(
+                    "the new settings of a network would stop {service} on {}, whose other replicas are \
+                     unreachable; deploy again when they are back, or name every service",
+                    host.name
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether any step copies data to another host, rejects a copy, or restores an old one.

@@ -20,11 +20,15 @@ pub(crate) fn add(project: &Project, units: &mut [Unit], dependents: Dependents)
             let leader = units[index].clone();
             for unit in units.iter_mut().filter(|unit| unit.status.is_running && !unit.is_leaving())
             {
-                let as_dependent = dependent_task(project, unit, &leader).filter(|_| dependents == Dependents::Restart);
-let Some(task) = sidecar_task(project, unit, &leader).or(as_dependent) else { continue };
+                let as_dependent = dependent_task(project, unit, &leader)
+                    .filter(|_| dependents == Dependents::Restart);
+                let Some(task) = sidecar_task(project, unit, &leader).or(as_dependent) else {
+                    continue;
+                };
 
                 let earlier = unit.task;
                 unit.require(task, Reason::Follows(leader.service.clone()));
+                unit.leaders.insert(leader.service.clone());
                 has_changed |= unit.task != earlier;
             }
         }
@@ -36,10 +40,14 @@ fn dependent_task(project: &Project, unit: &Unit, leader: &Unit) -> Option<Task>
     // Compose identifies the source of `volumes_from` by its container.
     let mut sources = project.services.get(&unit.service)?.volumes_from.iter();
     let borrows_volumes = sources.any(|source| source.split(':').next() == Some(&leader.service));
-    if borrows_volumes && unit.host == leader.host && matches!(leader.task, Some(Task::Update | Task::Recreate)) {
+    if borrows_volumes
+        && unit.host == leader.host
+        && matches!(leader.task, Some(Task::Update | Task::Recreate))
+    {
         return Some(Task::Update);
     }
-    (leader.restarts() && project.restarts_with(&unit.service, &leader.service)).then_some(Task::Restart)
+    (leader.restarts() && project.restarts_with(&unit.service, &leader.service))
+        .then_some(Task::Restart)
 }
 
 /// Returns the task that `unit` needs if it uses the namespaces of `owner`, which end with the
@@ -52,7 +60,7 @@ pub(crate) fn sidecar_task(project: &Project, unit: &Unit, owner: &Unit) -> Opti
         Task::Update | Task::Recreate => Some(Task::Recreate),
         Task::Restart => Some(Task::Restart),
         // The owner may have got a new container while it was stopped.
-Task::Start | Task::Rerun if !owner.status.is_running => Some(Task::Recreate),
+        Task::Start | Task::Rerun if !owner.status.is_running => Some(Task::Recreate),
         Task::Start | Task::Rerun | Task::Refresh | Task::Remove => None,
     }
 }

@@ -123,7 +123,11 @@ impl<'a> Schedule<'a> {
             |unit: &Unit| unit.task.is_some_and(Task::disturbs) && unit.status.is_protected;
         let unit = &self.units[index];
         !stops_working(unit)
-            && !unit.obstacles.iter().any(|other| stops_working(&self.units[*other]))
+            && !unit
+                .obstacles
+                .iter()
+                .chain(&unit.sharers)
+                .any(|other| stops_working(&self.units[*other]))
     }
 
     /// Returns whether another task must run before the unit's.

@@ -26,6 +26,10 @@ pub(crate) struct Unit {
     /// The indices of the units whose old containers hold a port, an address or a name that this
     /// one needs. They stop first.
     pub(crate) obstacles: Vec<usize>,
+    /// The indices of the running units whose mounted directories change with this one's files.
+    pub(crate) sharers: Vec<usize>,
+    /// The services with which it restarts.
+    pub(crate) leaders: BTreeSet<String>,
     pub(crate) status: Status,
 }
 
@@ -69,12 +73,13 @@ pub(crate) enum Reason {
     NewNetwork,
     /// This dependency moves, or an unfinished deployment has replaced it.
     Dependency(String),
-    /// It restarts if this other service does.
-    Follows(String),
+
     /// The result of a build or a pull may differ from the container's image.
     PossibleImage,
     /// Compose's dry run has failed for a known reason.
     Unknown,
+    /// It restarts if this other service does.
+    Follows(String),
     /// Some replicas are removed, and the others keep running.
     FewerReplicas,
     /// These mounted directories change, which restarts nothing.
@@ -110,6 +115,8 @@ impl Unit {
             is_replaced: false,
             has_data: false,
             obstacles: Vec::new(),
+            sharers: Vec::new(),
+            leaders: BTreeSet::new(),
             status: Status::default(),
         }
     }
@@ -153,7 +160,10 @@ impl Unit {
 
     /// Gives the unit `task`, unless it has one that does more. Keeps the most certain reason.
     pub(crate) fn require(&mut self, task: Task, reason: Reason) {
+        let is_certain = self.reason.as_ref().is_some_and(Reason::is_certain);
         self.task = match (self.task, task) {
+            // Compose may keep the containers.
+            (Some(Task::Update), Task::Restart) if !is_certain => Some(Task::Recreate),
             // Neither would create the missing containers.
             (Some(Task::Start), Task::Restart) => Some(Task::Recreate),
             (Some(Task::Start), Task::Refresh) => Some(Task::Update),
@@ -191,7 +201,7 @@ impl Task {
 impl Reason {
     /// Returns whether the containers certainly restart.
     pub(crate) fn is_certain(&self) -> bool {
-        *self < Self::PossibleImage
+        *self < Self::PossibleImage || matches!(self, Self::Follows(_))
     }
 }
 

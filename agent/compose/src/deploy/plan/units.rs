@@ -41,7 +41,7 @@ pub(crate) fn all(
         if release.workload.scope.is_whole() { Dependents::Restart } else { Dependents::Keep };
     followers::add(release.placement.layout.project, &mut units, dependents);
     for needs in &hosts {
-        needs.add_obstacles(&mut units);
+        needs.add_neighbours(&mut units);
     }
     units
 }
@@ -55,7 +55,7 @@ pub(crate) fn moved_dependency(release: &Release<'_>, host: &Host, name: &str) -
     let has_new_address = |needed: &&String| {
         let Some(dependency) = placement.layout.project.services.get(*needed) else { return false };
         // A proxy such as nginx resolves a name only once, and would fail every visitor's request.
-        let loses_replica = placement.lost(needed).iter().any(|member| member.runs(needed));
+        let loses_replica = !placement.lost(needed).is_empty();
         let strands_visitors =
             service.is_public() && loses_replica && !dependency.has_fixed_address();
         strands_visitors || (project.restarts_with(name, needed) && placement.is_moved(needed))
@@ -189,12 +189,14 @@ impl<'a> Needs<'a> {
     /// Adds the tasks for the changes that Compose does not notice in a running container.
     fn add_own_tasks(&self, unit: &mut Unit) {
         let service = unit.service.clone();
+        let is_updated = self.release.workload.scope.updates(&service);
         let record = &self.host.mounts;
         for replica in self.replicas.iter().filter(|replica| replica.service == service) {
             let directories = replica.directories(record);
             if replica.must_reload(record) {
                 unit.require(Task::Recreate, Reason::Files(replica.outdated(record).describe()));
-            } else if !directories.is_empty() && self.release.workload.scope.updates(&service) {
+            } else if !directories.is_empty() && (is_updated || self.gets_shared_directory(replica))
+            {
                 unit.require(Task::Refresh, Reason::Directories(directories.describe()));
             } else {
                 continue;
@@ -211,13 +213,38 @@ impl<'a> Needs<'a> {
         }
     }
 
-    fn add_obstacles(&self, units: &mut [Unit]) {
+    /// Returns whether this deployment copies files into one of the replica's directories. For a service
+    /// outside the scope, that happens only if an updated one shares the directory.
+    fn gets_shared_directory(&self, replica: &Replica) -> bool {
+        self.host.id != self.release.facts.fleet.here && !replica.changed_directories.is_empty()
+    }
+
+    /// Returns whether the files of `unit` change a directory that the containers of `other` mount.
+    fn shares_directory(&self, unit: &Unit, other: &Unit) -> bool {
+        if !unit.is_pending() || unit.is_leaving() || !other.status.is_running {
+            return false;
+        }
+
+        let paths = self.release.mounted_paths(self.host.id, &[unit.service.clone()].into());
+        let mut replicas = self.replicas.iter().filter(|replica| replica.service == other.service);
+        replicas.any(|replica| {
+            self.gets_shared_directory(replica)
+                && replica.changed_directories.iter().any(|directory| paths.overlaps(directory))
+        })
+    }
+
+    fn add_neighbours(&self, units: &mut [Unit]) {
         let own: Vec<_> =
             (0..units.len()).filter(|index| units[*index].host == self.host.id).collect();
         for &index in &own {
             let others = own.iter().copied().filter(|other| *other != index);
-            units[index].obstacles =
-                others.filter(|other| self.obstructs(&units[*other], &units[index])).collect();
+            units[index].obstacles = others
+                .clone()
+                .filter(|other| self.obstructs(&units[*other], &units[index]))
+                .collect();
+            units[index].sharers = others
+                .filter(|other| self.shares_directory(&units[index], &units[*other]))
+                .collect();
         }
     }
 

@@ -115,13 +115,14 @@ impl Runner<'_, '_> {
             }
 
             // A sidecar's namespaces end with its owner's container.
-            for (other, sidecar) in self.units.iter().enumerate() {
-                let loses_owner = sidecar_task(self.project, sidecar, &unit).is_some();
-                if loses_owner
-                    && sidecar.is_pending()
+            for (other, sidecar) in self.units.iter_mut().enumerate() {
+                if let Some(task) = sidecar_task(self.project, sidecar, &unit)
+                    && sidecar.leaders.contains(&unit.service)
                     && sidecar.status.is_running
                     && !batch.contains(&other)
                 {
+                    // A broken sidecar may have had its own task already.
+                    sidecar.task = sidecar.task.max(Some(task));
                     displaced.push(other);
                 }
             }
@@ -136,13 +137,16 @@ impl Runner<'_, '_> {
     /// Records that the services which follow the unit's are due to restart. A repeated command would
     /// otherwise not know, because it finds the unit up to date.
     fn record_followers(&mut self, index: usize) -> anyhow::Result<()> {
-        let leader = &self.units[index];
+        let leader = self.units[index].clone();
         for unit in self
             .units
-            .iter()
-            .filter(|unit| leader.restarts() && unit.restarts() && unit.status.is_running)
+            .iter_mut()
+            .filter(|unit| leader.restarts() && unit.leaders.contains(&leader.service))
         {
             if self.project.restarts_with(&unit.service, &leader.service) {
+                // A broken follower may have had its own task already.
+                unit.task.get_or_insert(Task::Restart);
+
                 let host = self.session.host_mut(unit.host);
                 host.update_deployment(|record| {
                     record.stale.insert(unit.service.clone(), leader.service.clone());

@@ -15,14 +15,18 @@ use crate::{
 
 pub(super) fn add(sections: &mut Sections, deployment: &Deployment<'_>) {
     let Facts { fleet, options, .. } = deployment.release.facts;
-    let mut reasons: BTreeMap<(&String, &Reason), Nodes> = BTreeMap::new();
+    let mut reasons: BTreeMap<(&String, Reason), Nodes> = BTreeMap::new();
     for unit in deployment.units.iter().filter(|unit| unit.status.is_running) {
-        if let Some(reason) = &unit.reason {
+        let mut own: Vec<_> = unit.reason.iter().cloned().collect();
+        if unit.may_keep_running() {
+            own.extend(unit.leaders.iter().cloned().map(Reason::Follows));
+        }
+        for reason in own {
             reasons.entry((&unit.service, reason)).or_default().insert(unit.host);
         }
     }
     for ((service, reason), hosts) in reasons {
-        sections.changes.extend(describe(service, &fleet.names(&hosts), reason));
+        sections.changes.extend(describe(service, &fleet.names(&hosts), &reason));
     }
 
     add_reductions(sections, deployment);

@@ -235,7 +235,7 @@ impl Services<'_> {
     /// Names the dependents that keep running while the service `name` leaves a host.
     fn stale_addresses(&self, name: &str) -> Option<String> {
         let placement = self.deployment.release.placement;
-        if !placement.lost(name).iter().any(|host| host.runs(name))
+        if placement.lost(name).is_empty()
             || placement.layout.project.services[name].has_fixed_address()
         {
             return None;

@@ -11,6 +11,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
+    io::{self, Write as _},
     ops::RangeInclusive,
     time::{Duration, Instant},
 };
@@ -67,7 +68,7 @@ const KINDS_OF_STEP: [&str; 15] = [
     "attach_volume",
     "up",
 ];
-/// The number of new steps that the sample lets pass before a fault. That yields about 12 faults.
+/// The number of new steps that the sample lets pass before a fault.
 const SAMPLE_GAP: RangeInclusive<u32> = 1..=7;
 
 #[test]
@@ -80,6 +81,7 @@ fn acknowledged_rows_survive_a_sample_of_faults() -> anyhow::Result<()> {
         .move_servers()
         .with_context(|| format!("seed {seed}, after {:#?}", operator.events))?;
 
+    writeln!(io::stderr(), "seed {seed} had {:#?}", operator.events)?;
     ensure!(operator.has_cut_power, "seed {seed} has disturbed no copy: {:#?}", operator.events);
     operator.site.lab.finish();
     Ok(())

@@ -78,9 +78,11 @@ fn exec_keeps_its_streams_and_status() -> anyhow::Result<()> {
         weft compose exec -T db sh -c 'cat >/data/dump' </run/dump
         weft compose exec db cat /data/dump | cmp - /run/dump",
     )?;
-    // A long argument takes a second login, and can have any bytes.
-    let long = r#"weft compose exec db sh -c 'echo -n "$0"' "$(printf '\351%0100000d' 0)" | wc -c"#;
-    assert_eq!(site.sh(1, long)?, "100001");
+    // A long argument takes a second login, and need not be UTF-8.
+    let long = r#"compose exec -T db sh -c 'echo -n "$0"' "$(printf '\351%0100000d' 0)" </dev/null | wc -c"#;
+    let length = site.sh(1, &format!("weft {long}"))?;
+    ensure!(length.parse::<u32>()? > 100_000, "only {length} bytes have arrived");
+    assert_eq!(length, site.sh(3, &format!("docker {long}"))?);
 
     let choice = "weft: web has 2 replicas; using replica 1 on h1\n";
     for (service, notice) in [("db", ""), ("web", choice)] {

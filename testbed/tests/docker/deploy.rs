@@ -1,5 +1,6 @@
 //! `weft compose deploy`, over real SSH and as a user who is not root.
 
+mod builds;
 mod costs;
 mod data;
 mod edits;
@@ -13,6 +14,7 @@ mod keys;
 mod lifecycle;
 mod operations;
 mod outage;
+mod pulls;
 mod releases;
 pub(crate) mod site;
 mod source_guide;

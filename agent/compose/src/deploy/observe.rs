@@ -11,7 +11,7 @@ mod dry_run;
 pub(super) mod mounts;
 mod images;
 mod files;
-mod recipes;
+pub(super) mod recipes;
 mod views;
 mod inputs;
 mod mirror;

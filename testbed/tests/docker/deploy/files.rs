@@ -170,8 +170,9 @@ secrets: {{key: {{file: ./key}}}}"
     ))?;
     site.sh(1, "printf 'FROM weft-test\\nCOPY . /app\\n' >Dockerfile; echo 1 | tee start.sh key built; echo built >.gitignore")?;
     site.sh(1, &format!("echo .git >.dockerignore; git init -q; {COMMIT}"))?;
-    let plan = site.deploy("--place web=h2")?.ok()?;
-    assert!(plan.contains("includes ./key") && plan.contains(".dockerignore"), "{plan}");
+    site.deploy("--place web=h2")?.refused(1, &["./.dockerignore:\n  key"])?;
+    site.sh(1, &format!("echo key >>.dockerignore; {COMMIT}"))?;
+    site.deploy("--place web=h2")?.ok()?;
     site.sh(2, "test ! -e key; test ! -e built")?;
 
     let from_copy = |options| site.try_sh(2, &format!("weft compose deploy {options}"));

@@ -3,22 +3,22 @@
 //! An image is first *delivered* to its hosts, which changes no tag. It is *installed* later, when
 //! its service is updated there.
 
+mod build;
 mod archive;
+mod snapshot;
 mod transfer;
 
 use anyhow::{Context as _, anyhow};
-use weft_executor::protocol::images::{BuildArchive, Image, InspectImages, TagImage};
+use weft_executor::protocol::images::{Image, TagImage};
 use weft_model::NodeId;
-use weft_terminal::output::join_with_and;
+use weft_remote::Disconnected;
+use weft_terminal::{interrupt, output::join_with_and};
 
+use self::build::Builder;
 use super::session::{LiveHost, Session};
 use crate::deploy::{
-    facts::{
-        fleet::Fleet,
-        recipes::{Recipe, Recipes, draft_tag},
-        records::Built,
-    },
-    plan::images::{BuildReason, Origin, Supply},
+    facts::{Facts, records::Built},
+    plan::images::{Job, Origin, Supply, bases::BaseOrigin},
     progress::{failed, report},
 };
 
@@ -30,16 +30,20 @@ pub(super) struct Delivery {
     pub(super) image: Image,
     /// Whether the tag may name another image so far.
     moves_tag: bool,
+    /// The values of `build.tags`, on the host that has built the image.
+    aliases: Vec<String>,
     record: Option<Built>,
 }
 
 impl Delivery {
     pub(super) fn install(&self, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
         let failure = failed(&host.name, &format!("tagging {}", self.tag));
-        if self.moves_tag && !self.tag.contains('@') {
-            host.call(TagImage { id: self.image.id.clone(), tag: self.tag.clone() })
+        let own_tag = (self.moves_tag && !self.tag.contains('@')).then_some(&self.tag);
+        for tag in own_tag.into_iter().chain(&self.aliases) {
+            host.call(TagImage { id: self.image.id.clone(), tag: tag.clone() })
                 .context(failure.clone())?;
         }
+
         match self.record.clone() {
             Some(record) => host.save_built(&self.tag, record).context(failure),
             None => Ok(()),
@@ -47,121 +51,152 @@ impl Delivery {
     }
 }
 
-/// Builds, pulls or copies the image of `supply`, and brings it to each target.
+/// Builds, pulls or copies the image of each supply, and brings it to its targets.
 pub(super) fn deliver(
-    supply: &Supply,
-    recipes: &Recipes,
+    supplies: &[Supply],
+    facts: &Facts,
     session: &Session<'_>,
 ) -> anyhow::Result<Vec<Delivery>> {
-    match &supply.origin {
-        Origin::Existing { host, image } => {
-            distribute(supply, *host, image, supply.record.as_ref(), session)
-        }
-        Origin::Pull(candidates) => match resolve(supply, candidates, session) {
-            Ok((host, image)) => distribute(supply, host, &image, None, session),
-            Err(error) => {
-                let recipe = substitute_build(supply, recipes, session.fleet).ok_or(error)?;
-                build_and_distribute(supply, recipe, session.fleet.here, session)
-            }
-        },
-        Origin::Build { host, .. } => {
-            let recipe = &recipes.all[supply.recipe.expect("every build has a recipe")];
-            build_and_distribute(supply, recipe, *host, session)
-        }
+    let mut courier = Courier { facts, session, deliveries: Vec::new() };
+    for supply in supplies {
+        courier.deliver(supply)?;
     }
+    Ok(courier.deliveries)
 }
 
-/// Returns the build that replaces a failed pull, as in Compose, if this host can run it for all.
-fn substitute_build<'a>(
-    supply: &Supply,
-    recipes: &'a Recipes,
-    fleet: &Fleet,
-) -> Option<&'a Recipe> {
-    let (_, recipe) = recipes.on(fleet.here).find(|(tag, _)| **tag == supply.tag)?;
-    let fits = |host: &NodeId| {
-        fleet.hosts[host].system.architecture == fleet.local().system.architecture
-            && recipes.on(*host).any(|(_, own)| own.identity == recipe.identity)
-    };
-    (!recipe.identity.is_incomplete && supply.targets.iter().all(fits)).then_some(recipe)
+struct Courier<'a> {
+    facts: &'a Facts,
+    session: &'a Session<'a>,
+    deliveries: Vec<Delivery>,
 }
 
-fn build_and_distribute(
-    supply: &Supply,
-    recipe: &Recipe,
-    builder: NodeId,
-    session: &Session<'_>,
-) -> anyhow::Result<Vec<Delivery>> {
-    let host = &session.hosts[&builder];
-    let activity = format!("building the image of {}", join_with_and(&supply.services));
-    report(&host.name, &activity);
-    let image = build(supply, recipe, host).with_context(|| failed(&host.name, &activity))?;
-
-    let record = Built {
-        fingerprint: image.fingerprint.clone(),
-        has_data: false,
-        ..supply.record.clone().unwrap_or_default()
-    };
-    distribute(supply, builder, &image, Some(&record), session)
+/// An image on the host from which the targets get it.
+struct Original {
+    host: NodeId,
+    image: Image,
+    aliases: Vec<String>,
+    record: Option<Built>,
 }
 
-/// Pulls the tag on the first of `candidates` that can.
-fn resolve(
-    supply: &Supply,
-    candidates: &[NodeId],
-    session: &Session<'_>,
-) -> anyhow::Result<(NodeId, Image)> {
-    let activity = format!("pulling {}", supply.tag);
-    let mut errors = Vec::new();
-    for host in candidates.iter().map(|id| &session.hosts[id]) {
+impl Courier<'_> {
+    fn deliver(&mut self, supply: &Supply) -> anyhow::Result<()> {
+        let original = match (&supply.origin, &supply.job) {
+            (Origin::Existing { host, image }, _) => Original::found(supply, *host, image.clone()),
+            (Origin::Build { .. }, job) => {
+                self.build(supply, job.as_ref().expect("every build has a job"))?
+            }
+            (Origin::Pull(candidates), job) => match (self.pull(supply, candidates)?, job) {
+                (Ok(original), _) => original,
+                (Err(_), Some(job)) => self.build(supply, job)?,
+                (Err(error), None) => return Err(error),
+            },
+        };
+
+        for &target in &supply.targets {
+            let delivery = self.bring(supply, &original, &self.session.hosts[&target])?;
+            self.deliveries.push(delivery);
+        }
+        Ok(())
+    }
+
+    /// Pulls the tag on the first of `candidates` that can. The inner error means that none can.
+    fn pull(
+        &self,
+        supply: &Supply,
+        candidates: &[NodeId],
+    ) -> anyhow::Result<anyhow::Result<Original>> {
+        let activity = format!("pulling {}", supply.tag);
+        let mut errors = Vec::new();
+        for host in candidates.iter().map(|id| &self.session.hosts[id]) {
+            report(&host.name, &activity);
+            match transfer::pull(host, &supply.tag, supply) {
+                Ok(image) => return Ok(Ok(Original::found(supply, host.id, image))),
+                // The registry has not answered, so a build must not take the image's place.
+                Err(error) if error.is::<Disconnected>() || interrupt::check().is_err() => {
+                    return Err(error.context(failed(&host.name, &activity)));
+                }
+                Err(error) => errors.push(format!("{}: {error}", host.name)),
+            }
+        }
+
+        let remedy = "If no registry has the image, give its service `pull_policy: never`.";
+        let error = anyhow!("{}\n{remedy}", errors.join("\n"));
+        Ok(Err(error.context(failed(&self.session.fleet.name(candidates[0]), &activity))))
+    }
+
+    fn build(&self, supply: &Supply, job: &Job) -> anyhow::Result<Original> {
+        let host = &self.session.hosts[&job.host];
+        let activity = format!("building the image of {}", join_with_and(&supply.services));
         report(&host.name, &activity);
-        match transfer::pull(host, &supply.tag, supply) {
-            Ok(image) => return Ok((host.id, image)),
-            Err(error) => errors.push(format!("{}: {error}", host.name)),
-        }
+
+        let recipe = &self.facts.recipes.all[supply.recipe.expect("every job has a recipe")];
+        let builder = Builder { facts: self.facts, supply, job, recipe, host };
+        let product = self
+            .fetch_bases(&builder)
+            .and_then(|()| builder.build())
+            .with_context(|| failed(&host.name, &activity))?;
+
+        let has_data = job.record.has_data || product.has_new_data;
+        let record = Built { has_data, ..job.record.clone() };
+        let aliases = recipe.aliases.clone();
+        Ok(Original { host: job.host, image: product.image, aliases, record: Some(record) })
     }
 
-    let remedy = "If no registry has the image, give its service `pull_policy: never`.";
-    let error = anyhow!("{}\n{remedy}", errors.join("\n"));
-    Err(error.context(failed(&session.fleet.name(candidates[0]), &activity)))
-}
+    /// Gives the builder a draft of each base that an earlier supply has delivered.
+    fn fetch_bases(&self, builder: &Builder<'_>) -> anyhow::Result<()> {
+        let Builder { supply, job, recipe, host: to, .. } = *builder;
+        for (base, origin) in recipe.bases.iter().zip(&job.bases) {
+            let BaseOrigin::Supplied { host } = *origin else { continue };
+            let mut deliveries = self.deliveries.iter();
+            let delivery =
+                deliveries.find(|earlier| earlier.host == host && earlier.tag == base.tag);
+            let image = &delivery.expect("the plan supplies each base first").image;
 
-/// Builds the image under its draft tag.
-fn build(supply: &Supply, recipe: &Recipe, host: &LiveHost<'_>) -> anyhow::Result<Image> {
-    let pulls = matches!(supply.origin, Origin::Build { reason: BuildReason::Pull, .. });
-    let request = BuildArchive { service: recipe.service.clone(), pulls };
-    host.connection.call_with_input(request, &mut |input| archive::write_archive(recipe, input))?;
-
-    let images = host.call(InspectImages { references: vec![draft_tag(&recipe.service)] })?;
-    images.into_iter().flatten().next().context("the builder has not stored the image in Docker")
-}
-
-/// Gives each target the `image` that `source` has.
-fn distribute(
-    supply: &Supply,
-    source: NodeId,
-    image: &Image,
-    record: Option<&Built>,
-    session: &Session<'_>,
-) -> anyhow::Result<Vec<Delivery>> {
-    let activity = format!("fetching {}", supply.tag);
-    let mut deliveries = Vec::new();
-    for host in supply.targets.iter().map(|id| &session.hosts[id]) {
-        let moves_tag = supply.receivers.contains(&host.id);
-        let mut image = image.clone();
-        if moves_tag {
-            if host.id != source {
-                report(&host.name, &activity);
-            }
-            image = transfer::obtain(supply, &image, &session.hosts[&source], host)
-                .with_context(|| failed(&host.name, &activity))?;
+            let id = if host == to.id {
+                image.id.clone()
+            } else {
+                transfer::copy(image, &self.session.hosts[&host], to)?.id
+            };
+            to.call(TagImage { id, tag: recipe.draft_tag(&base.service) })
+                .with_context(|| format!("cannot use {} as a base of {}", base.tag, supply.tag))?;
         }
-        deliveries.push(Delivery {
-            host: host.id,
+        Ok(())
+    }
+
+    fn bring(
+        &self,
+        supply: &Supply,
+        original: &Original,
+        to: &LiveHost<'_>,
+    ) -> anyhow::Result<Delivery> {
+        let activity = format!("fetching {}", supply.tag);
+        let moves_tag = supply.receivers.contains(&to.id);
+        let is_source = to.id == original.host;
+        if moves_tag && !is_source {
+            report(&to.name, &activity);
+        }
+
+        let image = if moves_tag {
+            transfer::obtain(supply, &original.image, &self.session.hosts[&original.host], to)
+                .with_context(|| failed(&to.name, &activity))?
+        } else {
+            to.readings.images[&supply.tag].clone()
+        };
+        let fingerprint = image.fingerprint.clone();
+        Ok(Delivery {
+            host: to.id,
             tag: supply.tag.clone(),
             image,
             moves_tag,
-            record: record.cloned(),
-        });
+            aliases: if is_source { original.aliases.clone() } else { Vec::new() },
+            record: original.record.clone().map(|record| Built { fingerprint, ..record }),
+        })
     }
-    Ok(deliveries)
+}
+
+impl Original {
+    /// Describes an image that the deployment has not built.
+    fn found(supply: &Supply, host: NodeId, image: Image) -> Self {
+        Self { host, image, aliases: Vec::new(), record: supply.record.clone() }
+    }
 }

@@ -51,9 +51,7 @@ pub(super) fn prepare<'a>(
         create_externals(release, host)
     })?;
 
-    for supply in &release.images.supplies {
-        staging.add_images(images::deliver(supply, &release.facts.recipes, session)?);
-    }
+    staging.add_images(images::deliver(&release.images.supplies, release.facts, session)?);
 
     match deployment.installation {
         Installation::Staged => staging.check_unchanged_inputs(session)?,

@@ -18,7 +18,12 @@ use super::{
 };
 use crate::deploy::{
     facts::container::Container,
-    plan::{deployment::Deployment, files::update::Update, images::Change, units::ImageChanges},
+    plan::{
+        deployment::Deployment,
+        files::update::Update,
+        images::{Change, demands},
+        units::ImageChanges,
+    },
     progress::failed,
 };
 
@@ -186,7 +191,7 @@ impl<'a> Staging<'a> {
     fn tags(&self, host: NodeId, services: &BTreeSet<String>) -> BTreeSet<String> {
         let project = &self.deployment.release.facts.views.of(host).project;
         let known = services.iter().filter(|name| project.services.contains_key(*name));
-        known.map(|name| canonical_tag(&project.image_of(name))).collect_tree()
+        known.flat_map(|name| demands::tags_of(project, name)).collect_tree()
     }
 
     fn remainder(&self, host: NodeId) -> MutexGuard<'_, Remainder> {

@@ -413,8 +413,11 @@ pub(crate) struct Built {
     /// Whether the image is older than this record, and may come from other sources.
     #[serde(rename = "assumed")]
     pub(crate) is_assumed: bool,
-    /// Whether the build's context had the services' data.
+    /// Whether the build's context had a service's data, or another service's secret.
     pub(crate) has_data: bool,
+    /// Whether the image came from a registry, although the project could build it.
+    #[serde(rename = "pulled", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_pulled: bool,
 }
 
 /// The content of `mounts.json`, which tracks the files that running containers have read. Times are

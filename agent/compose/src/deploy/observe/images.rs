@@ -8,7 +8,10 @@ use weft_executor::{
 };
 use weft_model::CollectTree as _;
 
-use crate::deploy::facts::{Facts, container::Container, host::Host};
+use crate::deploy::{
+    facts::{Facts, container::Container, host::Host},
+    plan::images::demands,
+};
 
 pub(super) fn read(
     facts: &Facts,
@@ -17,7 +20,7 @@ pub(super) fn read(
 ) -> anyhow::Result<BTreeMap<String, Image>> {
     let mut tags = BTreeSet::new();
     for project in facts.fleet.hosts.keys().map(|id| &facts.views.of(*id).project) {
-        tags.extend(project.service_names().map(|name| canonical_tag(&project.image_of(name))));
+        tags.extend(project.service_names().flat_map(|name| demands::tags_of(project, name)));
     }
 
     let is_user = |container: &&Container| {

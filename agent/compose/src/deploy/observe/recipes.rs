@@ -1,29 +1,32 @@
 //! Reads the builds in each host's configuration, with the digests of their sources.
 
 mod recipe;
-mod context;
+mod exposure;
+pub(crate) mod context;
+mod dockerfile;
 mod dockerignore;
 
 use std::{collections::BTreeSet, path::Path};
 
 use weft_executor::{
-    paths::{Paths, dotted, normalise},
+    paths::{Paths, dotted},
     protocol::images::canonical_tag,
 };
+use weft_model::{CollectTree as _, NodeId};
 
 use self::{
-    context::{BuildContext, NonSources, WritableDirectory},
+    context::Filter,
+    exposure::{Holdings, overlap},
     recipe::Reader,
 };
-use super::{observer::Observer, origin::DirectoryCopy};
+use super::observer::Observer;
 use crate::{
     deploy::{
-        facts::{Facts, recipes::Recipes, records::Item},
-        plan::{
-            baseline::Baseline,
-            data::{DataPlan, inventory},
-            workload::WorkloadInput,
+        facts::{
+            Facts,
+            recipes::{Context, Recipes},
         },
+        plan::{baseline::Baseline, data::DataPlan, images::demands, workload::WorkloadInput},
     },
     place::placement::Placement,
 };
@@ -39,29 +42,47 @@ pub(super) fn read(
     let mut tags = BTreeSet::new();
     for project in fleet.ids().into_iter().map(|host| &views.of(host).project) {
         let names = project.services_where(|name, _| services.contains(name));
-        tags.extend(names.into_iter().map(|name| canonical_tag(&project.image_of(name))));
+        tags.extend(names.into_iter().flat_map(|name| demands::tags_of(project, name)));
     }
 
-    let others = &non_sources(placement, data, observer);
     let mut recipes = Recipes::default();
     for host in fleet.ids() {
-        let view = views.of(host);
-        for name in view.project.service_names() {
-            let tag = canonical_tag(&view.project.image_of(name));
-            if !tags.contains(&tag) || recipes.index(host, &tag).is_some() {
-                continue;
-            }
-
-            if host != fleet.here && !views.has_own(host) {
-                let shared = recipes.index(fleet.here, &tag);
-                recipes.by_tag.entry(host).or_default().extend(shared.map(|index| (tag, index)));
-            } else if let Some(recipe) = (Reader { view, observer, others }).read(name)? {
-                recipes.by_tag.entry(host).or_default().insert(tag, recipes.all.len());
-                recipes.all.push(recipe);
-            }
+        if host != fleet.here && !views.has_own(host) {
+            let shared = recipes.by_tag.get(&fleet.here).cloned().unwrap_or_default();
+            recipes.by_tag.insert(host, shared);
+            continue;
         }
+
+        let view = views.of(host);
+        let reader = Reader { view, observer, holdings: &Holdings::new(view, data, observer) };
+        add(&reader, &tags, host, &mut recipes)?;
+
+        // A base may belong to a service that runs nowhere.
+        let bases = recipes.on(host).flat_map(|(_, recipe)| &recipe.bases);
+        add(&reader, &bases.map(|base| base.tag.clone()).collect_tree(), host, &mut recipes)?;
     }
     Ok(recipes)
+}
+
+/// Adds the recipes for those of `tags` that a host's configuration builds.
+fn add(
+    reader: &Reader<'_>,
+    tags: &BTreeSet<String>,
+    host: NodeId,
+    recipes: &mut Recipes,
+) -> anyhow::Result<()> {
+    let project = &reader.view.project;
+    for name in project.service_names() {
+        let tag = canonical_tag(&project.image_of(name));
+        if tags.contains(&tag)
+            && recipes.index(host, &tag).is_none()
+            && let Some(recipe) = reader.read(name)?
+        {
+            recipes.by_tag.entry(host).or_default().insert(tag, recipes.all.len());
+            recipes.all.push(recipe);
+        }
+    }
+    Ok(())
 }
 
 /// Includes the services outside the scope, because each copy of the directory records their sources.
@@ -79,38 +100,9 @@ fn services_to_read(
     Ok(services)
 }
 
-fn non_sources(placement: &Placement<'_>, plan: &DataPlan, observer: &Observer<'_>) -> NonSources {
-    let workspace = observer.workspace();
-    let absolute = |paths: &Paths| {
-        Paths::from_iter(paths.iter().map(|path| normalise(&workspace.directory.join(path))))
-    };
-    let mut data = absolute(&plan.paths);
-    for surveyed in &plan.items {
-        if let Item::OutsidePath(path) = &surveyed.item {
-            data.insert(path);
-        }
-    }
-
-    let project = placement.layout.project;
-    let is_writable = project
-        .services
-        .values()
-        .any(|service| inventory::writes_directory(project, service, workspace));
-    let sources = || match (observer.git, DirectoryCopy::of(observer)) {
-        (Some(git), _) => Some(git.files_in(Path::new(".")).collect()),
-        (None, Some(_)) => Some(observer.fleet.local().files.versions.keys().collect()),
-        (None, None) => None,
-    };
-    let writable_directory = is_writable
-        .then(|| WritableDirectory { path: workspace.directory.clone(), sources: sources() });
-    NonSources { data, generated: absolute(&workspace.generated()), writable_directory }
-}
-
 /// Lists the sources in the build contexts that are subdirectories of the project. `data` is relative.
 pub(super) fn sources_below(facts: &Facts, data: &Paths) -> anyhow::Result<Paths> {
     let workspace = &facts.fleet.workspace;
-    let data = data.iter().map(|path| normalise(&workspace.directory.join(path))).collect();
-    let others = NonSources { data, ..NonSources::default() };
 
     let mut sources = Paths::default();
     for build in
@@ -125,8 +117,13 @@ pub(super) fn sources_below(facts: &Facts, data: &Paths) -> anyhow::Result<Paths
             let inside = workspace.inside(Path::new(root));
             let Some(inside) = inside.filter(|path| path != Path::new(".")) else { continue };
 
-            let dockerfile = dockerfile.as_deref().filter(|_| Some(root) == main);
-            let tree = BuildContext::open(Path::new(root), dockerfile)?.sources(&others)?;
+            let context = Context {
+                root: root.into(),
+                dockerfile: dockerfile.clone().filter(|_| Some(root) == main),
+                writable: data.iter().filter_map(|path| overlap(&inside, path)).collect(),
+                ..Context::default()
+            };
+            let tree = Filter::open(&context)?.survey(&context)?.sources;
             sources.extend(tree.keys().map(|path| dotted(inside.join(path))));
         }
     }

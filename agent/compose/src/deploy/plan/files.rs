@@ -223,6 +223,10 @@ impl Planner<'_> {
         origin.needed = self.selection.needed[&host.id].clone();
         for (_, recipe) in self.facts.recipes.on(fleet.here) {
             origin.sources.insert(recipe.service.clone(), recipe.identity.sources.clone());
+
+            // No host gets the sources that are in a path with data.
+            let mounts = recipe.mounted_sources.iter();
+            origin.restricted.extend(mounts.filter_map(|mount| fleet.workspace.inside(mount)));
         }
         Some(origin)
     }

@@ -8,11 +8,15 @@
 //! 3. Any other host keeps its tag. If replicas differ as a result, the plan says so.
 
 pub(crate) mod demands;
+pub(crate) mod bases;
+mod travel;
 mod arrivals;
 mod notes;
 mod builds;
 mod versions;
 mod group;
+mod published;
+pub(crate) mod refusal;
 pub(crate) mod situation;
 #[cfg(test)]
 mod tests;
@@ -23,8 +27,11 @@ use weft_executor::protocol::images::Image;
 use weft_model::{CollectTree as _, NodeId};
 
 use self::{
+    bases::BaseOrigin,
     group::{Group, Origins},
-    situation::{PullPolicy, Situation},
+    refusal::Refusal,
+    situation::Situation,
+    travel::Leaks,
 };
 use crate::{deploy::facts::records::Built, read::record::Nodes};
 
@@ -44,15 +51,26 @@ pub(crate) struct Supply {
     pub(crate) platform: Option<String>,
     pub(crate) services: BTreeSet<String>,
     pub(crate) origin: Origin,
-    /// The index of the recipe, if the project builds the image.
+    /// The index of the recipe, if the project can build the image.
     pub(crate) recipe: Option<usize>,
+    /// The build that the origin needs, or that replaces a failed pull.
+    pub(crate) job: Option<Job>,
     pub(crate) targets: Nodes,
     /// The targets whose tag changes, or may change.
     pub(crate) receivers: Nodes,
     /// Whether a registry may have the image.
     pub(crate) is_published: bool,
-    /// The targets' record of a built image. A new build gets its fingerprint later.
+    /// The targets' record of an image that the project can build. A new one gets its fingerprint later.
     pub(crate) record: Option<Built>,
+}
+
+/// One run of a recipe.
+pub(crate) struct Job {
+    pub(crate) host: NodeId,
+    /// The record of its image, without the fingerprint.
+    pub(crate) record: Built,
+    /// The origin of each of the recipe's bases.
+    pub(crate) bases: Vec<BaseOrigin>,
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -120,18 +138,12 @@ pub(crate) enum Note {
     },
 }
 
-#[derive(Debug, Eq, PartialEq)]
-pub(crate) enum Refusal {
-    /// The service must be built, but this directory is a copy without all of its sources.
-    IncompleteSources { service: String },
-    /// No host has the image, and its service must not pull it.
-    NoImage { tag: String },
-}
-
 impl Plan {
     pub(crate) fn new(situation: &Situation) -> Result<Self, Refusal> {
         let mut plan = Self::default();
+        let mut leaks = Leaks::default();
         for group in Group::all(situation) {
+            travel::check_sources_stay(&group)?;
             let mut origins = match group.build() {
                 Some(build) => builds::origins(&group, build)?,
                 None => new_pulls(&group),
@@ -139,8 +151,14 @@ impl Plan {
             arrivals::add_origins(&group, &mut origins, &mut plan)?;
 
             notes::add(&group, &origins, &mut plan);
-            plan.add_supplies(&group, &origins);
+            for supply in supplies(&group, &origins) {
+                leaks.add(&group, &supply)?;
+                plan.supplies.push(supply);
+            }
         }
+
+        leaks.check()?;
+        bases::arrange(&mut plan, situation);
         Ok(plan)
     }
 
@@ -153,52 +171,49 @@ impl Plan {
             )
         })
     }
+}
 
-    /// Adds one supply for the hosts of each origin.
-    fn add_supplies(&mut self, group: &Group<'_>, origins: &Origins) {
-        let mut done = Nodes::new();
-        for (host, origin) in origins {
-            if done.contains(host) {
-                continue;
-            }
-            let targets: Nodes =
-                origins.keys().copied().filter(|other| origins[other] == *origin).collect_tree();
-            done.extend(&targets);
-
-            let mut receivers = targets.clone();
-            receivers.retain(|target| group.moves_tag(*target, origin));
-            let record = builds::record_for(group, origin);
-            if receivers.is_empty() && record.is_none() {
-                continue;
-            }
-
-            let demands = group.demands.iter().filter(|demand| targets.contains(&demand.host));
-            self.supplies.push(Supply {
-                tag: group.tag.into(),
-                platform: group.demands[0].platform.clone(),
-                services: demands.map(|demand| demand.service.clone()).collect_tree(),
-                origin: origin.clone(),
-                recipe: group.build().map(|build| build.recipe),
-                targets,
-                receivers,
-                is_published: group.build().is_none() && !group.is_local_only(),
-                record,
-            });
+/// Returns one supply for the hosts of each origin.
+fn supplies(group: &Group<'_>, origins: &Origins) -> Vec<Supply> {
+    let mut supplies = Vec::new();
+    let mut done = Nodes::new();
+    for (host, origin) in origins {
+        if done.contains(host) {
+            continue;
         }
+        let targets: Nodes =
+            origins.keys().copied().filter(|other| origins[other] == *origin).collect_tree();
+        done.extend(&targets);
+
+        let mut receivers = targets.clone();
+        receivers.retain(|target| group.moves_tag(*target, origin));
+        let record = builds::record_for(group, origin);
+        if receivers.is_empty() && record.is_none() {
+            continue;
+        }
+
+        let demands = group.demands.iter().filter(|demand| targets.contains(&demand.host));
+        supplies.push(Supply {
+            tag: group.tag.into(),
+            platform: group.demands[0].platform.clone(),
+            services: demands.map(|demand| demand.service.clone()).collect_tree(),
+            origin: origin.clone(),
+            recipe: group.demands[0].build.as_ref().map(|build| build.recipe),
+            job: builds::job_for(group, origin),
+            targets,
+            receivers,
+            is_published: group.build().is_none() && !group.is_local_only(),
+            record,
+        });
     }
+    supplies
 }
 
 /// Returns the origins for a tag without a build, if `--pull` or a `pull_policy` asks for the latest
 /// image. For an image that must not be pulled, the latest is the one on this host.
 fn new_pulls(group: &Group<'_>) -> Origins {
     let situation = group.situation;
-    let is_due = group.updated().any(|demand| match demand.policy {
-        PullPolicy::After(seconds) => {
-            let tagged = group.image_on(demand.host).map_or(0, |image| image.tagged);
-            situation.now - tagged >= seconds
-        }
-        PullPolicy::Missing | PullPolicy::Never | PullPolicy::Build => false,
-    });
+    let is_due = group.demands.iter().any(|demand| situation.is_due(demand));
     if !situation.pulls_all && !is_due {
         return Origins::new();
     }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::anyhow;
 use weft_executor::paths::Paths;
 use weft_model::{CollectTree as _, NodeId};
 
@@ -11,7 +10,7 @@ use super::{
     baseline::Baseline,
     data::{DataPlan, inventory::is_storage, planner::Action},
     files::{self, update::Update},
-    images::{self, Refusal, demands::Demands},
+    images::{self, demands::Demands},
     mounts::{
         Replica,
         replicas::{HostMounts, WatchedPaths},
@@ -63,14 +62,12 @@ impl<'a> Release<'a> {
             recipes,
             scope: &workload.scope,
             services: &workload.created,
-            stateful: &data.stateful,
+            data: &data,
             pulls_all: options.pulls_all,
             now: facts.observed / 1_000_000_000,
         };
-        let mut images =
-            images::Plan::new(&demands.situation()).map_err(|refusal| explain(refusal, fleet))?;
-        // Build each base before the images that start from it.
-        images.supplies.sort_by_key(|supply| supply.recipe.map(|recipe| recipes.all[recipe].depth));
+        let images = demands.situation().and_then(|situation| images::Plan::new(&situation));
+        let images = images.map_err(|refusal| refusal.explain(facts))?;
 
         let updates = files::updates(facts, placement, &data)?;
         let orphans = orphans(placement, fleet, views);
@@ -199,21 +196,6 @@ impl<'a> Release<'a> {
 
         services.retain(|name| placement.record.places(name, host.id));
         &services & &self.baseline.running
-    }
-}
-
-fn explain(refusal: Refusal, fleet: &Fleet) -> anyhow::Error {
-    match refusal {
-        Refusal::NoImage { tag } => {
-            anyhow!(
-                "no host has the image {tag}, and its pull_policy is never; load it on this host"
-            )
-        }
-        Refusal::IncompleteSources { service } => {
-            let origin =
-                fleet.local().files.origin.as_ref().expect("only a copy can be incomplete");
-            origin.refusal(&format!("some of the sources from which {service} must be built"))
-        }
     }
 }
 

@@ -62,7 +62,8 @@ impl WorkloadInput<'_> {
         // Also update the services on whose images the named ones are based.
         let enabled = &self.views.local.enabled | running;
         let named = recipes.all.iter().filter(|recipe| scope.named.contains(&recipe.service));
-        let mut bases: Vec<_> = named.flat_map(|recipe| recipe.bases.iter().cloned()).collect();
+        let mut bases: Vec<_> =
+            named.flat_map(|recipe| &recipe.bases).map(|base| base.service.clone()).collect();
         bases.retain(|base| enabled.contains(base) && !self.data.stateful.contains(base));
         scope.update(project, bases);
         Ok(scope)

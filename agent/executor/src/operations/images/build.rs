@@ -1,9 +1,6 @@
 //! Runs `compose build` with a Compose file that describes only that build.
 
-use std::{
-    fs, io,
-    process::{Command, Stdio},
-};
+use std::{fs, io, process::Command};
 
 use anyhow::{Context as _, ensure};
 use serde_json::json;
@@ -37,7 +34,7 @@ impl Operation for BuildInPlace {
         let mut compose = step.host.compose(directory);
         compose.args(&self.invocation.options).args(["--project-directory", directory]);
         compose.arg("-f").arg(file).arg("build").args(self.pulls.then_some("--pull"));
-        run(step.host, compose.args(["--", &self.service]))
+        run(step.host, compose, &self.service)
     }
 }
 
@@ -58,15 +55,13 @@ impl Operation for BuildArchive {
 
         let mut compose = step.host.compose(&directory);
         compose.args(["-f", COMPOSE_FILE, "build"]).args(self.pulls.then_some("--pull"));
-        run(step.host, compose.args(["--", &self.service]))
+        run(step.host, compose, &self.service)
     }
 }
 
-fn run(host: &Host, compose: &mut Command) -> anyhow::Result<()> {
-    // A build prints its log on standard output, which the operator would not see.
-    compose.stdin(Stdio::null()).stdout(io::stderr()).stderr(io::stderr());
-    let status = host.spawn(compose)?.wait()?;
-    host.check()?;
+fn run(host: &Host, mut compose: Command, service: &str) -> anyhow::Result<()> {
+    compose.args(["--", service]);
+    let status = host.run_merged(compose, &mut |line| host.report(line))?;
     ensure!(status.success(), "docker compose build failed with {status}");
     Ok(())
 }

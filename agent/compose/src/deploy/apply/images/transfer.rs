@@ -1,8 +1,9 @@
 //! Brings one image from a host that has it to another, without giving it a tag.
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use weft_executor::protocol::images::{
-    Image, InspectImages, ListImages, LoadImage, PullImage, SaveImage, canonical_tag, repository,
+    Image, InspectImages, ListImages, LoadImage, ProveImage, PullImage, SaveImage, canonical_tag,
+    repository,
 };
 
 use crate::deploy::{
@@ -29,18 +30,20 @@ pub(crate) fn obtain(
         return pull(to, &supply.tag, supply).context(failure);
     }
 
-    // Compose compares IDs, so prefer the image of a container, which then stays as it is.
     let present = to.call(ListImages)?;
-    let is_in_use =
-        |other: &&Image| to.own_containers().any(|container| container.image == other.id);
-    if let Some(equal) = present.iter().filter(|other| other.is_same(image)).max_by_key(is_in_use) {
-        return Ok(equal.clone());
+    if let Some(equal) = find_equal(image, &present, to)? {
+        return Ok(equal);
+    }
+    if from.id == to.id {
+        return Ok(image.clone());
     }
 
     let is_foreign =
         supply.platform.is_none() && from.system.architecture != to.system.architecture;
+    // Docker may be unable to describe an incomplete image, but its digest still identifies it.
+    let is_comparable = !is_foreign && !image.layers.is_empty();
     if let Some(pulled) =
-        pull_by_digest(supply, image, to).filter(|pulled| is_foreign || pulled.is_same(image))
+        pull_by_digest(supply, image, to).filter(|pulled| !is_comparable || pulled.is_same(image))
     {
         return Ok(pulled);
     }
@@ -51,8 +54,51 @@ pub(crate) fn obtain(
         from.name
     );
 
-    let shared_layers = present.iter().map(|other| image.shared_layers(other)).max().unwrap_or(0);
-    send(image, shared_layers, from, to)
+    let request = ProveImage {
+        id: image.id.clone(),
+        repository: supply.is_published.then(|| repository(&supply.tag).into()),
+        platform: supply.platform.clone(),
+    };
+    let image = from.call(request)?.map_err(|fault| {
+        anyhow!("{} cannot send it: {fault}; pass --pull to get a new image", from.name)
+    })?;
+    send(&image, shared_layers(&image, &present), from, to)
+}
+
+/// Like [`obtain`], but asks no registry.
+pub(crate) fn copy(image: &Image, from: &LiveHost<'_>, to: &LiveHost<'_>) -> anyhow::Result<Image> {
+    let present = to.call(ListImages)?;
+    match find_equal(image, &present, to)? {
+        Some(equal) => Ok(equal),
+        None => send(image, shared_layers(image, &present), from, to),
+    }
+}
+
+/// Returns one of the images that are `present` on `host`, if it can stand for `image`.
+fn find_equal(
+    image: &Image,
+    present: &[Image],
+    host: &LiveHost<'_>,
+) -> anyhow::Result<Option<Image>> {
+    // Compose compares IDs, so prefer the image of a container, which then stays as it is.
+    let equals: Vec<_> = present.iter().filter(|other| other.is_same(image)).collect();
+    let is_in_use = |id: &str| host.own_containers().any(|container| container.image == id);
+    if let Some(used) = equals.iter().find(|equal| is_in_use(&equal.id)) {
+        return Ok(Some((*used).clone()));
+    }
+
+    // A trimmed archive can have left one that lacks a layer.
+    for equal in equals {
+        let request = ProveImage { id: equal.id.clone(), repository: None, platform: None };
+        if let Ok(proved) = host.call(request)? {
+            return Ok(Some(proved));
+        }
+    }
+    Ok(None)
+}
+
+fn shared_layers(image: &Image, present: &[Image]) -> usize {
+    present.iter().map(|other| image.shared_layers(other)).max().unwrap_or(0)
 }
 
 /// Pulls `reference` with the host's own login. The error has Docker's message.

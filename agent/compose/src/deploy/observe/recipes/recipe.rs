@@ -1,12 +1,11 @@
-//! Describes how to build a service's image, in a form that any host can follow.
+//! Reads how to build a service's image, and the digests that decide whether to build it again.
 //!
-//! A builder gets an archive with a Compose file for that one build, and with copies of its
-//! contexts. The copies have neither the services' data nor weft's files, and the Compose file knows
-//! nothing of the override.
+//! A builder gets a Compose file for that one build, which knows nothing of the override. The digests
+//! use the names that the paths have in an archive, so they are the same for every checkout.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs, io,
+    collections::BTreeMap,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -14,31 +13,36 @@ use anyhow::Context as _;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use weft_executor::{
-    paths::{Paths, dotted, normalise},
+    paths::{dotted, normalise},
     protocol::images::canonical_tag,
-    tree::{Entry, Tree},
+    tree::{Entry, Tree, if_present},
 };
+use weft_model::CollectTree as _;
 
-use super::context::{BuildContext, NonSources, ignore_file};
+use super::{
+    context::{Filter, ignore_file},
+    dockerfile::References,
+    exposure::Holdings,
+};
 use crate::deploy::{
     facts::{
-        recipes::{ContextFiles, Identity, Recipe, draft_tag},
+        recipes::{Base, Context, Identity, OutsideFile, Recipe, Secret},
         views::View,
     },
     observe::{observer::Observer, origin::DirectoryCopy},
 };
 
 /// Reads the recipes of one host's configuration.
-pub(crate) struct Reader<'a> {
-    pub(crate) view: &'a View,
-    pub(crate) observer: &'a Observer<'a>,
-    pub(crate) others: &'a NonSources,
+pub(super) struct Reader<'a> {
+    pub(super) view: &'a View,
+    pub(super) observer: &'a Observer<'a>,
+    pub(super) holdings: &'a Holdings<'a>,
 }
 
 impl Reader<'_> {
     /// Returns `None` if the service has no build, or if it names an image and lacks its context,
     /// as where another machine builds and pushes it.
-    pub(crate) fn read(&self, service: &str) -> anyhow::Result<Option<Recipe>> {
+    pub(super) fn read(&self, service: &str) -> anyhow::Result<Option<Recipe>> {
         let definition = &self.view.project.services[service];
         let Some(build) = &definition.build else { return Ok(None) };
 
@@ -52,7 +56,7 @@ impl Reader<'_> {
         let mut draft = Draft::new(self, service);
         draft
             .add_build(service)
-            .with_context(|| format!("cannot read the sources of {service}"))?;
+            .with_context(|| format!("cannot read the sources of {service}, which are the files that .dockerignore does not list"))?;
         Ok(Some(draft.finish(original_sources)))
     }
 }
@@ -71,14 +75,12 @@ struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     fn new(reader: &'a Reader<'a>, service: &str) -> Self {
+        let definition = &reader.view.project.document["services"][service];
         let recipe = Recipe {
             service: service.into(),
-            identity: Identity::default(),
-            depth: 0,
-            bases: BTreeSet::new(),
-            document: json!({"name": reader.view.project.name, "services": {}}),
-            contexts: BTreeMap::new(),
-            files: BTreeMap::new(),
+            is_named: !reader.view.project.services[service].image.is_empty(),
+            aliases: strings(&definition["build"]["tags"]).map(Into::into).collect(),
+            ..Recipe::default()
         };
         Self {
             reader,
@@ -102,51 +104,73 @@ impl<'a> Draft<'a> {
 
     /// Adds a service's build, and those on which it is based.
     fn add_build(&mut self, service: &str) -> anyhow::Result<()> {
-        let project = &self.reader.view.project;
-        let definition = &project.document["services"][service];
-        let is_known = self.recipe.document["services"].get(service).is_some()
-            || self.stack.iter().any(|outer| outer == service);
-        if is_known || definition["build"].is_null() {
+        if self.recipe.in_place.contains_key(service) || self.is_being_read(service) {
             return Ok(());
         }
-        self.recipe.depth = self.recipe.depth.max(self.stack.len());
+        let definition = &self.reader.view.project.document["services"][service];
+        let original = &definition["build"];
+        if original.is_null() {
+            return Ok(());
+        }
         self.stack.push(service.into());
 
-        let mut build = definition["build"].clone();
+        let mut build = original.clone();
         let dockerfile = self.add_main_context(&mut build)?;
-        for context in build
-            .get_mut("additional_contexts")
-            .and_then(Value::as_object_mut)
-            .into_iter()
-            .flat_map(|contexts| contexts.values_mut())
-        {
+        let additional = build.get_mut("additional_contexts").and_then(Value::as_object_mut);
+        for context in additional.into_iter().flat_map(|contexts| contexts.values_mut()) {
             match context.as_str().and_then(|text| text.strip_prefix("service:")) {
                 Some(base) => self.add_build(base)?,
                 None => self.add_context(context, None)?,
             }
         }
-        self.add_secrets(&build)?;
+        self.add_secrets(&build);
+        self.add_bases(&dockerfile, original)?;
 
-        // A Dockerfile can also name the image of another service.
-        let words = dockerfile.split(|letter: char| letter.is_whitespace() || letter == '=');
-        let references: Vec<_> = words.map(canonical_tag).collect();
-        for base in project
-            .services_where(|name, _| references.contains(&canonical_tag(&project.image_of(name))))
-        {
-            if project.services[base].build.is_some() {
-                self.recipe.bases.insert(base.into());
-            }
-            self.add_build(base)?;
+        // As for Docker's cache, the path of a key is no setting.
+        if let Some(ssh) = build.get_mut("ssh") {
+            self.recipe.uses_ssh = true;
+            *ssh = strings(ssh).filter_map(|key| key.split(": ").next()).collect();
         }
-
-        // The paths are now names in the archive, so the digest is the same for every checkout.
         self.settings.update(json!([build, definition["platform"]]).to_string());
-        let mut entry = json!({"image": draft_tag(service), "build": build});
-        if let Some(platform) = definition.get("platform") {
-            entry["platform"] = platform.clone();
-        }
-        self.recipe.document["services"][service] = entry;
+
+        self.recipe.in_place.insert(service.into(), reduced(original, &definition["platform"]));
+        self.recipe.archived.insert(service.into(), reduced(&build, &definition["platform"]));
         self.stack.pop();
+        Ok(())
+    }
+
+    fn is_being_read(&self, service: &str) -> bool {
+        self.stack.iter().any(|outer| outer == service)
+    }
+
+    /// Adds the builds of the other services whose images `build` names by their tags.
+    fn add_bases(&mut self, dockerfile: &str, build: &Value) -> anyhow::Result<()> {
+        let arguments = build["args"].as_object().into_iter().flatten();
+        let arguments: BTreeMap<_, _> = arguments
+            .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.replace("$$", "$"))))
+            .collect_tree();
+        let references = References::parse(dockerfile, &arguments);
+
+        let contexts = build["additional_contexts"].as_object().into_iter().flatten();
+        let images: Vec<_> = contexts
+            .filter_map(|(_, context)| context.as_str()?.strip_prefix("docker-image://"))
+            .map(canonical_tag)
+            .collect();
+
+        let project = &self.reader.view.project;
+        let own_tag = canonical_tag(&project.image_of(&self.recipe.service));
+        for service in project.services_where(|_, service| service.build.is_some()) {
+            let tag = canonical_tag(&project.image_of(service));
+            let is_named = references.may_name(&tag) || images.contains(&tag);
+            if !is_named || tag == own_tag || self.is_being_read(service) {
+                continue;
+            }
+
+            self.add_build(service)?;
+            if !self.recipe.bases.iter().any(|base| base.tag == tag) {
+                self.recipe.bases.push(Base { service: service.into(), tag });
+            }
+        }
         Ok(())
     }
 
@@ -155,10 +179,11 @@ impl<'a> Draft<'a> {
         let root = local_path(&build["context"]);
         let Some((root, name)) = root.zip(build["dockerfile"].as_str()) else {
             self.add_context(&mut build["context"], None)?;
-            return Ok(build["dockerfile_inline"].as_str().unwrap_or_default().into());
+            return Ok(build["dockerfile_inline"].as_str().unwrap_or_default().replace("$$", "$"));
         };
         let dockerfile = normalise(&root.join(name.replace("$$", "$")));
         self.add_context(&mut build["context"], Some(&dockerfile))?;
+        self.recipe.needs_buildkit |= ignore_file(&dockerfile).exists();
 
         let name = match dockerfile.strip_prefix(&root) {
             Ok(inside) if !dockerfile.is_symlink() => {
@@ -181,8 +206,13 @@ impl<'a> Draft<'a> {
             (ignore_file(dockerfile), format!("{name}.dockerignore")),
         ] {
             if let Some(content) = read_optional(&path)? {
-                self.sources.update(Sha256::digest(&content));
-                self.recipe.files.insert(name, content);
+                let checksum = Sha256::digest(&content);
+                self.sources.update(checksum);
+                self.recipe.outside_files.push(OutsideFile {
+                    name,
+                    path,
+                    checksum: hex::encode(checksum),
+                });
             }
         }
         Ok(format!("../{name}"))
@@ -199,21 +229,17 @@ impl<'a> Draft<'a> {
         let name = format!("context-{}", self.recipe.contexts.len());
         *setting = name.clone().into();
 
-        if self.is_lacking(&root) {
+        let mut context =
+            Context { name, root, dockerfile: dockerfile.map(Into::into), ..Context::default() };
+        if self.is_lacking(&context.root) {
             self.recipe.identity.is_incomplete = true;
-            self.recipe.contexts.insert(name, ContextFiles { root, paths: Paths::default() });
-            return Ok(());
+        } else {
+            let filter = Filter::open(&context)?;
+            let survey = self.reader.holdings.survey(&mut context, &filter, &mut self.recipe)?;
+            survey.add_to(&mut self.sources, &context);
+            self.compare_with_original(&context, &filter, &survey.sources);
         }
-
-        let context = BuildContext::open(&root, dockerfile)?;
-        let tree = context.sources(self.reader.others)?;
-        for (path, entry) in &tree {
-            self.sources.update(format!("{name} {}\0{}\0", path.display(), entry.version()));
-        }
-        self.compare_with_original(&context, &tree);
-        self.recipe
-            .contexts
-            .insert(name, ContextFiles { paths: context.paths(self.reader.others)?, root });
+        self.recipe.contexts.push(context);
         Ok(())
     }
 
@@ -226,13 +252,16 @@ impl<'a> Draft<'a> {
     }
 
     /// In a copy of the directory, finds out whether the context is complete and unedited.
-    fn compare_with_original(&mut self, context: &BuildContext, tree: &Tree) {
+    fn compare_with_original(&mut self, context: &Context, filter: &Filter, tree: &Tree) {
         let observer = self.reader.observer;
         let Some(copy) = DirectoryCopy::of(observer) else { return };
         let Some(root) = observer.fleet.workspace.inside(&context.root) else { return };
+        let is_data = |path: &Path| {
+            self.reader.holdings.data.covers(&normalise(&observer.workspace().directory.join(path)))
+        };
         let is_source = |path: &Path| {
-            let absolute = normalise(&observer.fleet.workspace.directory.join(path));
-            context.includes(&absolute) && !self.reader.others.data.covers(&absolute)
+            path.strip_prefix(&root).is_ok_and(|below| filter.includes(&dotted(below)))
+                && !is_data(path)
         };
 
         let received = &observer.fleet.local().files.versions;
@@ -251,32 +280,64 @@ impl<'a> Draft<'a> {
         self.is_edited |= tree.iter().any(|(path, entry)| is_edit(&dotted(root.join(path)), entry));
         self.is_edited |= received.keys().any(|path| is_source(path) && is_deleted(path));
         self.recipe.identity.is_incomplete |=
-            copy.lacking_in(&root).iter().any(|path| is_source(path));
+            is_data(&root) || copy.lacking_in(&root).iter().any(|path| is_source(path));
+
+        // The original restricts a path with data only if it has sources too.
+        for mount in copy.origin.restricted.iter().filter(|path| is_data(path)) {
+            if mount.strip_prefix(&root).is_ok_and(|below| filter.reaches(&dotted(below))) {
+                self.recipe.identity.is_incomplete = true;
+                self.recipe
+                    .mounted_sources
+                    .insert(normalise(&observer.workspace().directory.join(mount)));
+            }
+        }
     }
 
     /// Adds the secrets that `build` mounts. As for Docker's cache, they are not sources.
-    fn add_secrets(&mut self, build: &Value) -> anyhow::Result<()> {
+    fn add_secrets(&mut self, build: &Value) {
         let view = self.reader.view;
         for reference in build["secrets"].as_array().into_iter().flatten() {
             let key = reference.get("source").unwrap_or(reference).as_str().unwrap_or_default();
             let definition = &view.project.secrets[key];
-            let content =
-                match (local_path(&definition["file"]), definition["environment"].as_str()) {
-                    (Some(file), _) => {
-                        self.recipe.identity.is_incomplete |= self.is_lacking(&file);
-                        read_optional(&file)?
-                    }
-                    (None, variable) => variable
-                        .and_then(|name| view.variables.get(name))
-                        .map(|value| value.clone().into()),
-                };
 
-            let name = format!("secret-{key}");
-            self.recipe.document["secrets"][key] = json!({"file": name});
-            self.recipe.files.extend(content.map(|content| (name, content)));
+            let secret = match local_path(&definition["file"]) {
+                Some(file) => {
+                    self.recipe.identity.is_incomplete |= self.is_lacking(&file);
+                    Secret::File(file)
+                }
+                None => {
+                    let variable = definition["environment"].as_str().unwrap_or_default();
+                    Secret::Value(view.variables.get(variable).cloned().unwrap_or_default())
+                }
+            };
+            self.recipe.secrets.insert(key.into(), secret);
         }
-        Ok(())
     }
+}
+
+/// Returns the definition of a service that only builds. Like `docker compose up --build`, it builds
+/// for one platform. It sets none of the user's tags.
+fn reduced(build: &Value, platform: &Value) -> Value {
+    let mut build = build.as_object().cloned().unwrap_or_default();
+    build.remove("tags");
+    if !platform.is_null() || build.get("platforms").is_some_and(|list| strings(list).count() > 1) {
+        build.remove("platforms");
+    }
+
+    // Compose prints a key as `ID: PATH`, but reads it as `ID=PATH`.
+    if let Some(ssh) = build.get_mut("ssh") {
+        *ssh = strings(ssh).map(|key| key.replacen(": ", "=", 1)).collect();
+    }
+
+    let mut service = json!({"build": build});
+    if !platform.is_null() {
+        service["platform"] = platform.clone();
+    }
+    service
+}
+
+fn strings(list: &Value) -> impl Iterator<Item = &str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// Returns the path in a setting, or `None` for a URL. Compose prints every path as an absolute one.
@@ -286,8 +347,5 @@ fn local_path(setting: &Value) -> Option<PathBuf> {
 }
 
 fn read_optional(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
-    match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        content => Ok(Some(content.with_context(|| format!("cannot read {}", path.display()))?)),
-    }
+    if_present(fs::read(path)).with_context(|| format!("cannot read {}", path.display()))
 }

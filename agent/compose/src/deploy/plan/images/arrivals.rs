@@ -3,8 +3,9 @@
 use weft_model::CollectTree as _;
 
 use super::{
-    BuildReason, Note, Origin, Plan, Refusal, builds,
+    BuildReason, Note, Origin, Plan, builds,
     group::{Group, Origins},
+    refusal::Refusal,
     situation::Demand,
     versions::{self, Version},
 };

@@ -4,11 +4,14 @@
 //! if that record matches the directory. It is built only if no host has a current one, because
 //! even a build from the cache can adopt a new base image.
 
+use weft_executor::protocol::images::Image;
 use weft_model::NodeId;
 
 use super::{
-    BuildReason, Origin, Refusal,
+    BuildReason, Job, Origin,
     group::{Group, Origins, architecture},
+    published::Method,
+    refusal::Refusal,
     situation::{Build, Demand, PullPolicy},
     versions,
 };
@@ -52,11 +55,24 @@ pub(crate) fn keeps_version(group: &Group<'_>, build: &Build, demand: &Demand) -
     }
 
     let Some(built) = group.store(version.host).built.get(group.tag) else {
-        return demand.has_data;
+        return demand.has_data && !would_send_unrecorded_data(group, build, demand);
     };
     let is_known = !built.is_assumed && built.fingerprint == version.image.fingerprint;
     let would_send_data = built.has_data && version.host != demand.host;
     matches(built, build) && !would_send_data && (is_known || demand.has_data)
+}
+
+/// Returns whether the service would take along an image that the operator has built, and that may
+/// contain data.
+fn would_send_unrecorded_data(group: &Group<'_>, build: &Build, demand: &Demand) -> bool {
+    versions::find(group, demand).is_some_and(|version| {
+        version.host != demand.host && may_have_data(group, build, version.image)
+    })
+}
+
+/// Judges an image without a record. It may be older than the line that now leaves the data out.
+fn may_have_data(group: &Group<'_>, build: &Build, image: &Image) -> bool {
+    !group.exposures(build).is_empty() || image.created < build.ignored_since
 }
 
 /// Returns one build for all hosts whose services are updated.
@@ -81,10 +97,42 @@ pub(crate) fn new_build(
     build: &Build,
     reason: BuildReason,
 ) -> Result<Origin, Refusal> {
+    let host = builder(group);
+    let service = group.demands[0].service.clone();
     if build.identity.is_incomplete {
-        return Err(Refusal::IncompleteSources { service: group.demands[0].service.clone() });
+        return Err(Refusal::IncompleteSources { service });
     }
-    Ok(Origin::Build { host: builder(group), reason })
+    if build.uses_ssh && host != group.situation.here {
+        return Err(Refusal::RemoteSsh { service });
+    }
+    Ok(Origin::Build { host, reason })
+}
+
+/// Returns the build that `origin` needs, or that replaces it if it is a pull that fails.
+pub(crate) fn job_for(group: &Group<'_>, origin: &Origin) -> Option<Job> {
+    let build = group.demands[0].build.as_ref()?;
+    let job = Job { host: builder(group), record: new_record(group, build), bases: Vec::new() };
+    match origin {
+        Origin::Build { .. } => Some(job),
+        Origin::Pull(_) => can_replace_pull(group, build, &job).then_some(job),
+        Origin::Existing { .. } => None,
+    }
+}
+
+/// Returns whether one build serves all of a group's hosts, and causes no refusal.
+fn can_replace_pull(group: &Group<'_>, build: &Build, job: &Job) -> bool {
+    let situation = group.situation;
+    let is_served = |demand: &&Demand| {
+        demand.build.as_ref().is_some_and(|own| own.identity == build.identity)
+            && architecture(demand, situation) == architecture(group.demands[0], situation)
+    };
+    let stays_here =
+        job.host == situation.here && group.demands.iter().all(|demand| demand.host == job.host);
+
+    group.method == Method::PullOrBuild
+        && group.demands.iter().all(is_served)
+        && new_build(group, build, BuildReason::Missing).is_ok()
+        && (stays_here || !job.record.has_data)
 }
 
 /// Chooses this host if it has the image's architecture, and else one of the image's own hosts.
@@ -124,6 +172,10 @@ fn reason_to_build(group: &Group<'_>, build: &Build) -> Option<BuildReason> {
         if built.has_data {
             return Some(BuildReason::HasData);
         }
+    }
+
+    if group.demands.iter().any(|demand| would_send_unrecorded_data(group, build, demand)) {
+        return Some(BuildReason::HasData);
     }
 
     let mut with_image = group.demands.iter().filter(|demand| versions::has_version(group, demand));
@@ -175,22 +227,36 @@ fn matches(built: &Built, build: &Build) -> bool {
     built.settings == build.identity.settings && built.sources == build.identity.sources
 }
 
-/// Returns what a host records about an image from `origin`, or `None` if it is not built.
+/// Returns what a host records about an image from `origin`, or `None` if the project cannot build
+/// it. A new image gets its fingerprint later.
 pub(crate) fn record_for(group: &Group<'_>, origin: &Origin) -> Option<Built> {
-    let identity = &group.build()?.identity;
-    let record = Built {
-        settings: identity.settings.clone(),
-        sources: identity.sources.clone(),
-        ..Built::default()
-    };
-    let Origin::Existing { host, image } = origin else { return Some(record) };
+    let build = group.demands[0].build.as_ref()?;
+    let record = new_record(group, build);
 
     // Without a record, note today's sources, so that the next edit of them causes a build.
-    let known = group
-        .store(*host)
-        .built
-        .get(group.tag)
-        .filter(|built| built.fingerprint == image.fingerprint);
-    let assumed = Built { fingerprint: image.fingerprint.clone(), is_assumed: true, ..record };
-    Some(known.cloned().unwrap_or(assumed))
+    let assumed = Built { is_assumed: true, ..record.clone() };
+    let pulled = Built { is_pulled: true, has_data: false, ..assumed.clone() };
+    let (host, image) = match origin {
+        Origin::Build { .. } => return Some(record),
+        Origin::Pull(_) => return Some(pulled),
+        Origin::Existing { host, image } => (*host, image),
+    };
+
+    let fingerprint = image.fingerprint.clone();
+    let known =
+        group.store(host).built.get(group.tag).filter(|built| built.fingerprint == fingerprint);
+    Some(match known {
+        _ if group.method == Method::Pull => Built { fingerprint, ..pulled },
+        Some(known) => known.clone(),
+        None => Built { fingerprint, has_data: may_have_data(group, build, image), ..assumed },
+    })
+}
+
+fn new_record(group: &Group<'_>, build: &Build) -> Built {
+    Built {
+        settings: build.identity.settings.clone(),
+        sources: build.identity.sources.clone(),
+        has_data: !group.exposures(build).is_empty(),
+        ..Built::default()
+    }
 }

@@ -2,17 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_executor::protocol::images::canonical_tag;
+use weft_executor::{paths::Paths, protocol::images::canonical_tag};
 use weft_model::{CollectTree as _, NodeId};
 
-use super::situation::{Build, Demand, ImageUser, PullPolicy, Situation, Store};
+use super::{
+    refusal::Refusal,
+    situation::{BaseBuild, Build, Demand, ImageUser, PullPolicy, Situation, Store},
+};
 use crate::{
     deploy::{
         facts::{container::Container, fleet::Fleet, host::Host, recipes::Recipes, views::Views},
-        plan::scope::Scope,
+        plan::{
+            data::{DataPlan, planner::Action},
+            scope::Scope,
+        },
     },
     place::placement::Placement,
-    read::{mounts::stays_on_host, project::Mount},
+    read::{
+        mounts::stays_on_host,
+        project::{Mount, Project},
+    },
 };
 
 /// The facts from which a deployment derives its [`Situation`].
@@ -24,22 +33,26 @@ pub(crate) struct Demands<'a> {
     pub(crate) scope: &'a Scope,
     /// The services that need an image on each host.
     pub(crate) services: &'a BTreeMap<NodeId, BTreeSet<String>>,
-    /// The services with data.
-    pub(crate) stateful: &'a BTreeSet<String>,
+    pub(crate) data: &'a DataPlan,
     pub(crate) pulls_all: bool,
     /// The Unix time.
     pub(crate) now: i64,
 }
 
 impl Demands<'_> {
-    pub(crate) fn situation(&self) -> Situation {
+    pub(crate) fn situation(&self) -> Result<Situation, Refusal> {
         let fleet = self.fleet;
         let mut demands = Vec::new();
         for (host, services) in self.services {
-            demands.extend(services.iter().filter_map(|service| self.demand(service, *host)));
+            for service in services {
+                demands.extend(self.demands(service, *host)?);
+            }
         }
 
-        let tags: BTreeSet<&str> = demands.iter().map(|demand| demand.tag.as_str()).collect_tree();
+        let mut tags: BTreeSet<&str> =
+            demands.iter().map(|demand| demand.tag.as_str()).collect_tree();
+        let bases = self.recipes.all.iter().flat_map(|recipe| &recipe.bases);
+        tags.extend(bases.map(|base| base.tag.as_str()));
         let mut hosts = BTreeMap::new();
         for host in fleet.hosts.values() {
             hosts.insert(host.id, self.store(host, &tags));
@@ -49,7 +62,8 @@ impl Demands<'_> {
             self.recipes.on(fleet.here).map(|(tag, recipe)| (tag.clone(), recipe.identity.clone()));
         let before =
             self.placement.before.iter().map(|(service, hosts)| ((*service).into(), hosts.clone()));
-        Situation {
+        Ok(Situation {
+            project: fleet.workspace.project.clone(),
             here: fleet.here,
             hosts,
             demands,
@@ -57,38 +71,76 @@ impl Demands<'_> {
             after: self.placement.record.services.clone(),
             local_builds: local_builds.collect_tree(),
             remembered: fleet.local().deployment.pending.clone().unwrap_or_default().images,
+            leaving: self.leaving(),
             pulls_all: self.pulls_all,
             now: self.now,
-        }
+        })
     }
 
-    /// Returns `None` for a service without a container, such as one that a provider runs.
-    fn demand(&self, name: &str, host: NodeId) -> Option<Demand> {
+    /// Returns the demands for a service's own image, and for those of its hooks and mounts.
+    fn demands(&self, name: &str, host: NodeId) -> Result<Vec<Demand>, Refusal> {
         let project = &self.views.of(host).project;
         let service = &project.services[name];
-        if service.image.is_empty() && service.build.is_none() {
-            return None;
+        if let Some(tag) = mounted_images(project, name).find(|source| !source.contains('@')) {
+            return Err(Refusal::MountedTag { service: name.into(), tag: tag.into() });
         }
 
-        // An image that is pulled regularly is built elsewhere, even if the project can build it.
-        let tag = canonical_tag(&project.image_of(name));
-        let policy = PullPolicy::parse(&service.pull_policy);
-        let recipe =
-            self.recipes.index(host, &tag).filter(|_| !matches!(policy, PullPolicy::After(_)));
+        let own_tag = canonical_tag(&project.image_of(name));
+        let demands = tags_of(project, name).into_iter().map(|tag| {
+            let is_auxiliary = tag != own_tag;
+            let policy = match PullPolicy::parse(&service.pull_policy) {
+                PullPolicy::Build if is_auxiliary => PullPolicy::Missing,
+                policy => policy,
+            };
+            Demand {
+                service: name.into(),
+                host,
+                is_auxiliary,
+                platform: service.platform.clone().filter(|_| !is_auxiliary),
+                policy,
+                build: self.build(host, &tag),
+                is_updated: self.scope.updates(name),
+                has_data: self.data.stateful.contains(name) && !is_auxiliary,
+                tag,
+            }
+        });
+        Ok(demands.collect())
+    }
 
-        Some(Demand {
-            service: name.into(),
-            host,
-            tag,
-            platform: service.platform.clone(),
-            policy,
-            build: recipe.map(|recipe| Build {
-                recipe,
-                identity: self.recipes.all[recipe].identity.clone(),
-            }),
-            is_updated: self.scope.updates(name),
-            has_data: self.stateful.contains(name),
+    fn build(&self, host: NodeId, tag: &str) -> Option<Build> {
+        let index = self.recipes.index(host, tag)?;
+        let recipe = &self.recipes.all[index];
+
+        let bases = recipe.bases.iter().map(|base| {
+            let own = self.recipes.index(host, &base.tag).map(|index| &self.recipes.all[index]);
+            BaseBuild {
+                tag: base.tag.clone(),
+                identity: own.map(|own| own.identity.clone()),
+                is_named: own.is_none_or(|own| own.is_named),
+            }
+        });
+        Some(Build {
+            recipe: index,
+            identity: recipe.identity.clone(),
+            is_named: recipe.is_named,
+            bases: bases.collect(),
+            uses_ssh: recipe.uses_ssh,
+            exposures: recipe.exposures.clone(),
+            ignored_since: recipe.ignored_since,
+            mounted_sources: recipe.mounted_sources.clone(),
         })
+    }
+
+    fn leaving(&self) -> Paths {
+        let here = self.fleet.here;
+        let items = self.data.items.iter();
+        items
+            .filter(|surveyed| {
+                surveyed.plan.has(here, |action| matches!(action, Action::HandOver(_)))
+                    && surveyed.plan.has(here, |action| action == Action::Retire)
+            })
+            .map(|surveyed| &surveyed.places[&here].path)
+            .collect()
     }
 
     fn store(&self, host: &Host, tags: &BTreeSet<&str>) -> Store {
@@ -112,9 +164,10 @@ impl Demands<'_> {
             let service = container.belongs_to(project).then(|| container.service().to_owned());
             store.containers.push(ImageUser {
                 name: container.name().into(),
-                has_data: service
-                    .as_ref()
-                    .map_or_else(|| may_have_data(container), |name| self.stateful.contains(name)),
+                has_data: service.as_ref().map_or_else(
+                    || may_have_data(container),
+                    |name| self.data.stateful.contains(name),
+                ),
                 service,
                 tag: canonical_tag(&container.tag),
                 image: images.get(&container.image).cloned(),
@@ -125,6 +178,25 @@ impl Demands<'_> {
         store.tags.retain(|reference, _| tags.contains(reference.as_str()));
         store
     }
+}
+
+/// Returns the images that Compose needs to start a service. One that a provider runs has none.
+pub(crate) fn tags_of(project: &Project, name: &str) -> BTreeSet<String> {
+    let service = &project.services[name];
+    if service.image.is_empty() && service.build.is_none() {
+        return BTreeSet::new();
+    }
+
+    let own = project.image_of(name);
+    let hooks = project.document["services"][name]["pre_start"].as_array().into_iter().flatten();
+    let references =
+        hooks.filter_map(|hook| hook["image"].as_str()).chain(mounted_images(project, name));
+    references.chain([own.as_str()]).map(canonical_tag).collect_tree()
+}
+
+fn mounted_images<'a>(project: &'a Project, name: &str) -> impl Iterator<Item = &'a str> {
+    let mounts = project.services[name].volumes.iter();
+    mounts.filter(|mount| mount.kind == "image").map(|mount| mount.source.as_str())
 }
 
 /// Returns whether another project's container can write to a volume, or to a path that is not the

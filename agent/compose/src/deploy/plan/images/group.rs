@@ -7,9 +7,10 @@ use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     Origin,
+    published::{self, Method},
     situation::{Build, Demand, ImageUser, PullPolicy, Situation, Store},
 };
-use crate::read::record::Nodes;
+use crate::{deploy::facts::recipes::Exposure, read::record::Nodes};
 
 /// The origin of a group's image for each host whose tag the deployment sets.
 pub(crate) type Origins = BTreeMap<NodeId, Origin>;
@@ -18,6 +19,7 @@ pub(crate) type Origins = BTreeMap<NodeId, Origin>;
 pub(crate) struct Group<'a> {
     pub(crate) situation: &'a Situation,
     pub(crate) tag: &'a str,
+    pub(super) method: Method,
     /// There is at least one. Services with data come first, so that their versions prevail.
     pub(crate) demands: Vec<&'a Demand>,
 }
@@ -26,13 +28,16 @@ impl<'a> Group<'a> {
     pub(crate) fn all(situation: &'a Situation) -> Vec<Self> {
         let mut groups = BTreeMap::new();
         for demand in &situation.demands {
-            let variant = demand
-                .build
-                .as_ref()
-                .map(|build| (&build.identity, architecture(demand, situation)));
-            let group = groups
-                .entry((&demand.tag, &demand.platform, variant))
-                .or_insert_with(|| Self { situation, tag: &demand.tag, demands: Vec::new() });
+            let tag = &demand.tag;
+            let method = published::method(situation, tag);
+            let build = demand.build.as_ref().filter(|_| method == Method::Build);
+            let variant = build.map(|build| (&build.identity, architecture(demand, situation)));
+            let group = groups.entry((tag, &demand.platform, variant)).or_insert_with(|| Self {
+                situation,
+                tag,
+                method,
+                demands: Vec::new(),
+            });
             group.demands.push(demand);
         }
 
@@ -42,8 +47,18 @@ impl<'a> Group<'a> {
         groups.into_values().collect()
     }
 
+    /// Returns the build, unless the image comes from a registry.
     pub(crate) fn build(&self) -> Option<&'a Build> {
-        self.demands[0].build.as_ref()
+        self.demands[0].build.as_ref().filter(|_| self.method == Method::Build)
+    }
+
+    /// Returns what `build` would put in the image, and not all of its services may have.
+    pub(crate) fn exposures<'b>(&self, build: &'b Build) -> Vec<&'b Exposure> {
+        let is_own = |exposure: &Exposure| {
+            let Exposure::Secret { users, .. } = exposure else { return false };
+            self.demands.iter().all(|demand| users.contains(&demand.service))
+        };
+        build.exposures.iter().filter(|exposure| !is_own(exposure)).collect()
     }
 
     pub(crate) fn is_local_only(&self) -> bool {

@@ -53,7 +53,7 @@ fn unrecorded(group: &Group<'_>, origins: &Origins, replicas: &[&Demand]) -> Opt
     let is_assumed = replicas
         .iter()
         .filter_map(|replica| builds::record_for(group, origins.get(&replica.host)?))
-        .any(|built| built.is_assumed);
+        .any(|built| built.is_assumed && !built.is_pulled);
     is_assumed.then(|| Note::Unrecorded { service: replicas[0].service.clone() })
 }
 

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use weft_executor::protocol::images::Image;
+use weft_executor::{paths::Paths, protocol::images::Image};
 use weft_model::NodeId;
 
 use crate::deploy::facts::{
-    recipes::Identity,
+    recipes::{Exposure, Identity},
     records::{Assignment, Built},
 };
 
 pub(crate) struct Situation {
+    pub(crate) project: String,
     pub(crate) here: NodeId,
     pub(crate) hosts: BTreeMap<NodeId, Store>,
     pub(crate) demands: Vec<Demand>,
@@ -22,6 +23,8 @@ pub(crate) struct Situation {
     pub(crate) local_builds: BTreeMap<String, Identity>,
     /// The fingerprint of the image that each moving service ran before an interrupted deployment.
     pub(crate) remembered: BTreeMap<String, String>,
+    /// The absolute paths whose data moves away from this host.
+    pub(crate) leaving: Paths,
     /// Whether the command has `--pull`.
     pub(crate) pulls_all: bool,
     /// The Unix time.
@@ -59,6 +62,8 @@ pub(crate) struct Demand {
     pub(crate) service: String,
     pub(crate) host: NodeId,
     pub(crate) tag: String,
+    /// Whether a hook or a mount needs the image. The service's container then shows no version of it.
+    pub(crate) is_auxiliary: bool,
     /// The service's `platform`, such as `linux/arm64`.
     pub(crate) platform: Option<String>,
     pub(crate) policy: PullPolicy,
@@ -68,11 +73,27 @@ pub(crate) struct Demand {
     pub(crate) has_data: bool,
 }
 
-#[derive(Clone)]
+/// The parts of a [recipe](crate::deploy::facts::recipes::Recipe) that affect the plan.
+#[derive(Clone, Default)]
 pub(crate) struct Build {
-    /// The index of its recipe.
+    /// The recipe's index.
     pub(crate) recipe: usize,
     pub(crate) identity: Identity,
+    pub(crate) is_named: bool,
+    pub(crate) bases: Vec<BaseBuild>,
+    pub(crate) uses_ssh: bool,
+    pub(crate) exposures: Vec<Exposure>,
+    pub(crate) ignored_since: i64,
+    pub(crate) mounted_sources: Paths,
+}
+
+/// The build of an image that a Dockerfile names by its tag.
+#[derive(Clone, Default)]
+pub(crate) struct BaseBuild {
+    pub(crate) tag: String,
+    /// `None` if the directory lacks its context, so that only a registry can have the image.
+    pub(crate) identity: Option<Identity>,
+    pub(crate) is_named: bool,
 }
 
 /// A service's `pull_policy`.
@@ -115,6 +136,15 @@ fn seconds(text: &str) -> Option<i64> {
         total = total.checked_add(number.parse::<i64>().ok()?.checked_mul(unit_seconds)?)?;
     }
     Some(total)
+}
+
+impl Situation {
+    /// Returns whether the demand's `pull_policy` asks for a pull now.
+    pub(crate) fn is_due(&self, demand: &Demand) -> bool {
+        let PullPolicy::After(seconds) = demand.policy else { return false };
+        let image = self.hosts[&demand.host].tags.get(&demand.tag);
+        demand.is_updated && self.now - image.map_or(0, |image| image.tagged) >= seconds
+    }
 }
 
 impl Store {

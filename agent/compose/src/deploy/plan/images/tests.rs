@@ -1,9 +1,10 @@
-use super::*;
-use crate::deploy::facts::recipes::Identity;
-use crate::deploy::plan::images::situation::Build;
-use crate::deploy::plan::images::situation::Demand;
-use crate::deploy::plan::images::situation::ImageUser;
-use crate::deploy::plan::images::situation::Store;
+use weft_executor::{paths::Paths, protocol::images::Provenance};
+
+use super::{
+    situation::{BaseBuild, Build, Demand, ImageUser, PullPolicy, Store},
+    *,
+};
+use crate::deploy::facts::recipes::{Exposure, Identity, IgnoreLine};
 
 const TAG: &str = "app:latest";
 
@@ -278,6 +279,170 @@ fn copy_without_its_sources_uses_the_recorded_image() {
     assert_eq!(refusal, Some(Refusal::IncompleteSources { service: "web".into() }));
 }
 
+#[test]
+fn only_a_service_that_runs_its_own_build_follows_its_sources() {
+    for (provenance, expected) in [
+        (Provenance::Pulled, "v1 from h1 to h2"),
+        (Provenance::Unknown, "v1 from h1 to h2"),
+        (Provenance::Project("upstream".into()), "v1 from h1 to h2"),
+        (Provenance::Project("shop".into()), "build on h1 for Unrecorded to h2"),
+        (Provenance::Local, "build on h1 for Unrecorded to h2"),
+    ] {
+        let site = Site::built("sources").runs("web", 1, "v1").unrecorded(1, provenance);
+
+        assert_eq!(supplies(&site.places("web", [2]).named().plan()), [expected]);
+    }
+}
+
+#[test]
+fn published_release_stays_published_after_a_transfer() {
+    let site = || Site::built("sources").runs("db", 1, "v1");
+    let plan = site().unrecorded(1, Provenance::Pulled).places("db", [2]).named().plan();
+    assert!(plan.notes.is_empty() && plan.supplies[0].is_published);
+
+    let mut site = site().unrecorded(1, Provenance::Local).places("db", [1]).named().edited();
+    site.store(1).built.insert(TAG.into(), plan.supplies[0].record.clone().unwrap());
+    assert!(site.plan().supplies.is_empty());
+
+    site.0.pulls_all = true;
+    let plan = site.plan();
+    assert_eq!(supplies(&plan), ["pull on h1 to h1"]);
+    assert!(plan.supplies[0].job.is_none());
+}
+
+#[test]
+fn missing_named_image_is_pulled_first() {
+    let site = || Site::built("sources").places("web", [2]).named();
+    let plan = site().plan();
+    assert_eq!(supplies(&plan), ["pull on h2 h1 to h2"]);
+    assert_eq!(plan.supplies[0].job.as_ref().unwrap().host, id(1));
+
+    assert!(site().exposing(&data()).plan().supplies[0].job.is_none());
+
+    let mut never_pulled = site();
+    never_pulled.0.demands[0].policy = PullPolicy::Never;
+    assert_eq!(supplies(&never_pulled.plan()), ["build on h1 for Missing to h2"]);
+}
+
+#[test]
+fn new_version_in_image_comes_the_same_way_as_the_last() {
+    for (provenance, expected) in [
+        (Provenance::Pulled, "pull on h1 to h1"),
+        (Provenance::Local, "build on h1 for Missing to h1"),
+    ] {
+        let mut site = Site::built("sources").runs("db", 1, "v1").unrecorded(1, provenance.clone());
+        site.store(1).tags.clear();
+        site.store(1).containers[0].tag = "app:old".into();
+
+        let plan = site.places("db", [1]).named().plan();
+
+        assert_eq!(supplies(&plan), [expected]);
+        assert_eq!(plan.supplies[0].job.is_some(), provenance == Provenance::Local);
+    }
+}
+
+#[test]
+fn context_with_data_is_built_only_for_this_host() {
+    let local = Site::built("sources").places("web", [1]).exposing(&data()).plan();
+    assert!(local.supplies[0].job.as_ref().unwrap().record.has_data);
+
+    let built = Site::built("sources").places("web", [1, 2]);
+    let existing = Site::built("sources").runs("web", 1, "v1").places("web", [2]);
+    let mut foreign = Site::built("sources").places("web", [2]);
+    foreign.store(2).architecture = "arm64".into();
+    for site in [built, existing, foreign] {
+        let expected =
+            Refusal::Exposed { services: ["web".into()].into(), exposures: [data()].into() };
+        assert_eq!(site.exposing(&data()).refusal(), expected);
+    }
+}
+
+#[test]
+fn image_may_take_only_its_own_services_secret() {
+    let secret = Exposure::Secret { ignore: ignore_line(), users: ["db".into()].into() };
+    let site = || Site::built("sources").places("db", [2]);
+
+    assert!(!site().exposing(&secret).plan().supplies[0].record.as_ref().unwrap().has_data);
+    assert!(matches!(
+        site().places("web", [3]).exposing(&secret).refusal(),
+        Refusal::Exposed { .. }
+    ));
+}
+
+#[test]
+fn operators_build_is_repeated_if_it_is_older_than_the_ignore_file() {
+    let site = Site::built("sources").runs("db", 1, "v1").unrecorded(1, Provenance::Local);
+    let mut site = site.places("db", [2]).with_build(|build| build.ignored_since = 1);
+    assert_eq!(supplies(&site.plan()), ["build on h1 for HasData to h2"]);
+
+    site.0.demands[0].is_updated = false;
+    assert_eq!(site.refusal(), Refusal::ImageHasData { service: "db".into() });
+}
+
+#[test]
+fn ssh_key_serves_only_builds_on_this_host() {
+    let mut site =
+        Site::built("sources").places("web", [2]).with_build(|build| build.uses_ssh = true);
+    assert_eq!(supplies(&site.plan()), ["build on h1 for Missing to h2"]);
+
+    site.store(2).architecture = "arm64".into();
+    assert_eq!(site.refusal(), Refusal::RemoteSsh { service: "web".into() });
+}
+
+#[test]
+fn move_does_not_take_the_sources_away() {
+    let mounts = Paths::from_iter(["/srv/shop/app"]);
+    let site = Site::built("sources").runs("db", 1, "v1").places("db", [2]);
+    let mut site = site.with_build(|build| build.mounted_sources = mounts.clone());
+    assert_eq!(supplies(&site.plan()), ["v1 from h1 to h2"]);
+
+    site.0.leaving = mounts;
+    assert!(matches!(site.refusal(), Refusal::MovedSources { .. }));
+}
+
+#[test]
+fn build_starts_from_the_current_base() {
+    let identity = |sources: &str| Identity { sources: sources.into(), ..Identity::default() };
+    let origins = |mut site: Site, sources: &str| {
+        let base =
+            BaseBuild { tag: TAG.into(), identity: Some(identity(sources)), is_named: false };
+        let mut derived = Site::built("derived").places("worker", [1]).0.demands.remove(0);
+        derived.tag = "a-worker:latest".into();
+        derived.build = Some(Build { recipe: 1, bases: vec![base], ..Build::default() });
+        site.0.demands.push(derived);
+        site.plan().supplies.pop().unwrap().job.unwrap().bases
+    };
+    let base_on = |host| Site::built("old").runs("web", host, "v1");
+
+    assert_eq!(origins(base_on(1), "old"), [BaseOrigin::Tag]);
+    assert_eq!(origins(base_on(1), "edited"), [BaseOrigin::Build]);
+    assert_eq!(origins(base_on(2), "old"), [BaseOrigin::Build]);
+    assert_eq!(
+        origins(base_on(2).places("web", [2]).edited(), "edited"),
+        [BaseOrigin::Supplied { host: id(2) }]
+    );
+}
+
+#[test]
+fn hooks_image_comes_only_to_a_host_that_lacks_it() {
+    let mut site = Site::pulled().tags(1, "v1").tags(3, "v1").places("web", [2, 3]);
+    site.0.before.insert("web".into(), [id(3)].into());
+    site.0.demands.iter_mut().for_each(|demand| demand.is_auxiliary = true);
+
+    let plan = site.plan();
+
+    assert_eq!(supplies(&plan), ["v1 from h1 to h2"]);
+    assert!(plan.kept.is_empty());
+}
+
+fn data() -> Exposure {
+    Exposure::Data(ignore_line())
+}
+
+fn ignore_line() -> IgnoreLine {
+    IgnoreLine { file: "/srv/shop/.dockerignore".into(), line: "data".into() }
+}
+
 /// Three hosts, of which h1 runs the command. Every service has the image [`TAG`], and only `db`
 /// has data. The second field has the sources of a built image.
 struct Site(Situation, Option<Identity>);
@@ -286,6 +451,7 @@ impl Site {
     fn pulled() -> Self {
         let store = || Store { architecture: "amd64".into(), ..Store::default() };
         let situation = Situation {
+            project: "shop".into(),
             here: id(1),
             hosts: [1, 2, 3].map(|host| (id(host), store())).into(),
             demands: Vec::new(),
@@ -293,6 +459,7 @@ impl Site {
             after: BTreeMap::new(),
             local_builds: BTreeMap::new(),
             remembered: BTreeMap::new(),
+            leaving: Paths::default(),
             pulls_all: false,
             now: 0,
         };
@@ -336,20 +503,47 @@ impl Site {
             service: service.into(),
             host: id(host),
             tag: TAG.into(),
+            is_auxiliary: false,
             platform: None,
             policy: PullPolicy::Missing,
-            build: self.1.clone().map(|identity| Build { recipe: 0, identity }),
+            build: self.1.clone().map(|identity| Build { identity, ..Build::default() }),
             is_updated: true,
             has_data: service == "db",
         }));
         self
     }
 
-    fn edited(mut self) -> Self {
-        for build in self.0.demands.iter_mut().filter_map(|demand| demand.build.as_mut()) {
-            build.identity.sources = "edited".into();
+    fn edited(self) -> Self {
+        self.with_build(|build| build.identity.sources = "edited".into())
+    }
+
+    /// Gives the services both `image:` and `build:`.
+    fn named(self) -> Self {
+        self.with_build(|build| build.is_named = true)
+    }
+
+    fn exposing(self, exposure: &Exposure) -> Self {
+        self.with_build(|build| build.exposures.push(exposure.clone()))
+    }
+
+    fn with_build(mut self, change: impl Fn(&mut Build)) -> Self {
+        self.0.demands.iter_mut().filter_map(|demand| demand.build.as_mut()).for_each(change);
+        self
+    }
+
+    /// Turns the image on `host` into one that no deployment has recorded.
+    fn unrecorded(mut self, host: u8, provenance: Provenance) -> Self {
+        let store = self.store(host);
+        store.built.clear();
+        let running = store.containers.iter_mut().filter_map(|container| container.image.as_mut());
+        for image in store.tags.values_mut().chain(running) {
+            image.provenance = provenance.clone();
         }
         self
+    }
+
+    fn refusal(&self) -> Refusal {
+        Plan::new(&self.0).err().unwrap()
     }
 
     fn plan(&self) -> Plan {

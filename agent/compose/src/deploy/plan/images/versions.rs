@@ -19,6 +19,9 @@ pub(crate) fn is_settled(group: &Group<'_>, demand: &Demand) -> bool {
     if group.image_on(*host).is_none() {
         return false;
     }
+    if demand.is_auxiliary {
+        return true;
+    }
     if group.store(*host).containers_of(service).next().is_some() {
         return group.container(service, *host).is_some();
     }
@@ -40,6 +43,7 @@ pub(crate) fn stopped_users<'a>(
 ) -> impl Iterator<Item = &'a Demand> {
     group.demands.iter().copied().filter(move |demand| {
         demand.host == host
+            && !demand.is_auxiliary
             && is_settled(group, demand)
             && group.container(&demand.service, host).is_none()
     })
@@ -53,6 +57,9 @@ pub(crate) fn has_version(group: &Group<'_>, demand: &Demand) -> bool {
 
 /// Returns `None` for a new service, and for one whose `image:` has changed.
 pub(crate) fn find<'a>(group: &Group<'a>, demand: &Demand) -> Option<Version<'a>> {
+    if demand.is_auxiliary {
+        return None;
+    }
     let service = &demand.service;
 
     // A host's own container counts most. After it comes one that leaves its host, because its data

@@ -41,7 +41,13 @@ fn origin(supply: &Supply, fleet: &Fleet) -> String {
                 cause(*reason)
             )
         }
-        Origin::Pull(_) => format!("{receivers} will get the latest {tag}."),
+        Origin::Pull(_) => match &supply.job {
+            Some(job) => format!(
+                "{receivers} will get the latest {tag}. If it cannot be pulled, it will be built on {}.",
+                fleet.name(job.host)
+            ),
+            None => format!("{receivers} will get the latest {tag}."),
+        },
         Origin::Existing { host, .. } => {
             format!("{receivers} will get the version of {tag} that {} has.", fleet.name(*host))
         }
@@ -54,7 +60,7 @@ fn cause(reason: BuildReason) -> &'static str {
         BuildReason::Unrecorded => "no deployment has recorded its sources",
         BuildReason::Sources => "its sources have changed",
         BuildReason::Settings => "its build settings have changed",
-        BuildReason::HasData => "the present one may contain data",
+        BuildReason::HasData => "the present one may contain data or a secret",
         BuildReason::Pull => "of --pull",
         BuildReason::Policy => "of its pull_policy",
     }

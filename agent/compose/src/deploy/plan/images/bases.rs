@@ -1,0 +1,76 @@
+//! Decides where a builder gets the images of other services that a Dockerfile starts from.
+//!
+//! No tag moves before its service is updated, so the builder's own tag can name an old base. A build
+//! then has to use a draft in its place.
+
+use weft_model::NodeId;
+
+use super::{
+    Plan, Supply, published,
+    situation::{BaseBuild, Situation},
+};
+use crate::deploy::facts::records::Built;
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum BaseOrigin {
+    /// The builder's tag is current, or a registry has the image.
+    Tag,
+    /// An earlier supply has brought the image to `host`.
+    Supplied { host: NodeId },
+    /// The builder builds it first, only as a draft.
+    Build,
+}
+
+/// Puts each base before the images that start from it, and tells their builders where to get it.
+pub(super) fn arrange(plan: &mut Plan, situation: &Situation) {
+    let bases_of = |supply: &Supply| {
+        let mut builds = situation.demands.iter().filter_map(|demand| demand.build.as_ref());
+        let build = builds.find(|build| Some(build.recipe) == supply.recipe);
+        build.map_or(&[][..], |build| &build.bases)
+    };
+
+    // A build lists the bases of its bases too, so it has more than any of them.
+    plan.supplies.sort_by_key(|supply| bases_of(supply).len());
+    for index in 0..plan.supplies.len() {
+        let (earlier, later) = plan.supplies.split_at_mut(index);
+        let supply = &mut later[0];
+        let bases = bases_of(supply);
+        if let Some(job) = &mut supply.job {
+            job.bases =
+                bases.iter().map(|base| origin(base, job.host, earlier, situation)).collect();
+        }
+    }
+}
+
+fn origin(
+    base: &BaseBuild,
+    builder: NodeId,
+    earlier: &[Supply],
+    situation: &Situation,
+) -> BaseOrigin {
+    let Some(identity) = &base.identity else { return BaseOrigin::Tag };
+    let store = &situation.hosts[&builder];
+    let is_usable = |built: &Built| {
+        let is_current = built.settings == identity.settings && built.sources == identity.sources;
+        built.is_pulled || (is_current && !built.is_assumed)
+    };
+
+    let supplies = earlier.iter().filter(|supply| supply.tag == base.tag);
+    let hosts = supplies
+        .filter(|supply| supply.record.as_ref().is_some_and(is_usable))
+        .flat_map(|supply| supply.targets.iter().copied())
+        .filter(|host| situation.hosts[host].architecture == store.architecture);
+    if let Some(host) = hosts.min_by_key(|host| *host != builder) {
+        return BaseOrigin::Supplied { host };
+    }
+
+    let mut images = situation.hosts.values().filter_map(|other| other.tags.get(&base.tag));
+    let present = store.tags.get(&base.tag).or_else(|| images.next());
+    let is_published =
+        base.is_named && present.is_some_and(|image| !published::is_own_build(situation, image));
+    if is_published || store.record_of(&base.tag).is_some_and(is_usable) {
+        BaseOrigin::Tag
+    } else {
+        BaseOrigin::Build
+    }
+}

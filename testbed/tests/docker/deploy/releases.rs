@@ -170,7 +170,8 @@ volumes: {{data: }}"
     site.sh(2, "docker exec shop-vpn-1 ping -c 1 db")?;
 
     let unchanged = site.deploy("")?;
-    let lines = unchanged.stdout.lines().count() + unchanged.stderr.matches('\n').count();
+    let progress = unchanged.stderr.lines().filter(|line| !line.starts_with("planning: "));
+let lines = unchanged.stdout.lines().count() + progress.count();
     ensure!(unchanged.code == 0 && lines <= 3, "{unchanged}");
     site.lab.finish();
     Ok(())

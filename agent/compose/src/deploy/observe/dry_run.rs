@@ -1,9 +1,11 @@
 //! Asks a host's own Compose which containers it would replace, with the files that it will have.
 
+use serde_json::{Map, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
 };
+use weft_executor::protocol::images::canonical_tag;
 
 use anyhow::Context as _;
 use weft_executor::{
@@ -23,6 +25,9 @@ use crate::deploy::{
     },
 };
 
+/// The name of the staged file that replaces the images which a host lacks.
+const STAND_INS: &str = ".weft-images.yaml";
+
 pub(super) fn read(
     release: &Release<'_>,
     overrides: &Overrides,
@@ -38,10 +43,18 @@ pub(super) fn read(
         return Ok(Vec::new());
     }
 
-    let staged = staged_inputs(release, overrides, host)?;
+    let workspace = &release.facts.fleet.workspace;
+    let mut invocation = host.invocation(workspace);
+    let mut staged = staged_inputs(release, overrides, host)?;
+    if let Some(text) = stand_in_images(release, host, &services) {
+        invocation.files = workspace.files_with(&workspace.override_name);
+        invocation.files.push(STAND_INS.into());
+        staged.insert(STAND_INS.into(), text.into());
+    }
+
     let run = |services: BTreeSet<String>| -> anyhow::Result<ServicesDryRun> {
         let result = connection.call(DryRun {
-            invocation: host.invocation(&release.facts.fleet.workspace),
+            invocation: invocation.clone(),
             staged: staged.clone(),
             services: services.iter().cloned().collect(),
             dependencies: if host.hashes_dependencies() {
@@ -98,4 +111,27 @@ fn staged_inputs(
         }
     }
     Ok(staged)
+}
+
+/// Returns an override for those of `services` whose image the host has yet to get, because a dry run
+/// fails without it. Each gets the ID of its present image, which Compose counts as a change.
+fn stand_in_images(
+    release: &Release<'_>,
+    host: &Host,
+    services: &BTreeSet<String>,
+) -> Option<String> {
+    let project = &release.facts.views.of(host.id).project;
+    let mut entries = Map::new();
+    for container in
+        host.own_containers().filter(|container| services.contains(container.service()))
+    {
+        if !host
+            .readings
+            .images
+            .contains_key(&canonical_tag(&project.image_of(container.service())))
+        {
+            entries.insert(container.service().into(), json!({"image": container.image}));
+        }
+    }
+    (!entries.is_empty()).then(|| json!({"services": entries}).to_string())
 }

@@ -1,6 +1,9 @@
 //! The paths that are project files until a service writes them, and deployments from a copy.
 
+use std::fs;
+
 use anyhow::Context as _;
+use serde_json::{Value, json};
 
 use super::site::{COMMIT, Fault, IDLE, Site};
 
@@ -185,6 +188,91 @@ secrets: {{key: {{file: ./key}}}}"
     site.sh(2, "echo ENV A=1 >>Dockerfile")?;
     from_copy("")?.refused(1, &["sources from which web must be built", original])?;
     site.expect_running(&["worker", "web", "web"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn checkout_sends_only_tracked_and_needed_files() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "services:
+  web: {{{IDLE}, volumes: ['./tls:/tls:ro', './crlf:/crlf', './app:/app']}}
+  db: {{{IDLE}, secrets: [key]}}
+secrets: {{key: {{file: ./key}}}}"
+    ))?;
+    site.sh(1, r"mkdir crlf app; printf '1\r\n' >crlf/file; echo 1 | tee key manual app/main")?;
+    site.sh(1, &format!("echo 'crlf/* text eol=crlf' >.gitattributes; git init -q; {COMMIT}"))?;
+    site.sh(1, r"mkdir tls; echo 1 | tee dump.sql app/log tls/$(printf 'caf\351') >/dev/null")?;
+    site.deploy("")?.ok()?;
+
+    site.sh(1, "cp .git/index .git/saved; echo damaged >.git/index")?;
+    site.deploy("--place web=h1,h2")?.refused(1, &["Git failed"])?;
+    site.sh(1, "mv .git/saved .git/index")?;
+
+    let plan = site.deploy("--place web=h1,h2")?.ok()?;
+    assert!(plan.contains("h2 will get the untracked ./tls for the first time"), "{plan}");
+    assert!(!plan.contains("./crlf"), "{plan}");
+    site.sh(2, "test -e manual; test -e tls/caf?; test ! -e key; test ! -e dump.sql")?;
+
+    // The directory with a log has gone to h2 as data.
+    site.sh(1, "echo 2 >app/main; rm manual; sed -i 's,:/app,&:ro,' compose.yaml")?;
+    let plan = site.deploy("")?.ok()?;
+    assert!(!plan.contains("edited") && !plan.contains("first time"), "{plan}");
+    assert_eq!(site.sh(2, "docker exec shop-web-1 cat /app/main")?, "2");
+    assert_eq!(site.sh(2, "cat ../weft-deploy/shop/copies/*.removed/manual")?, "1");
+    site.sh(2, "test ! -e manual; test ! -e .weft-removed")?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn directory_without_git_sends_only_contexts_and_needed_files() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(
+        "include: ['${PART}.yaml']
+services: {web: {build: app, command: sleep 1d, stop_signal: KILL, volumes: ['./site:/site:ro']}}",
+    )?;
+    site.sh(1, "mkdir app site; echo PART=part >.env; echo 'services: {}' >part.yaml")?;
+    site.sh(1, "echo FROM weft-test >app/Dockerfile; echo token >app/.dockerignore")?;
+    // That many files make the record travel as patches.
+    site.sh(1, "echo 1 | tee dump.sql app/token $(seq -f site/%g 300)")?;
+    site.deploy("--place web=h2")?.ok()?;
+    site.sh(
+        2,
+        "test -e part.yaml; test -e app/Dockerfile; test ! -e app/token; test ! -e dump.sql",
+    )?;
+
+    // Neither the size nor the modification time shows these edits.
+    let edit =
+        |file| format!("cp -p {file} /tmp/$$; echo 2 >{file}; touch -r /tmp/$$ {file}; rm /tmp/$$");
+    site.sh(1, &edit("site/1"))?;
+    site.sh(2, &edit("site/2"))?;
+    let plan = site.deploy("")?.ok()?;
+    assert!(plan.contains("h2 keeps its edited ./site/2."), "{plan}");
+    assert_eq!(site.sh(2, "cat site/1")?, "2");
+
+    // Release 0.8.0 also sent the dump, and its record has no mark.
+    let version = site.sh(2, "echo 1 >dump.sql; sha256sum <dump.sql | cut -c -64")?;
+    let path = site.directory(2).with_file_name("weft-deploy/shop/files.json");
+    let mut record: Value = serde_json::from_slice(&fs::read(&path)?)?;
+    record["versions"]["./dump.sql"] = json!([format!("644 file {version}")]);
+    record["selective"] = false.into();
+    fs::write(&path, record.to_string())?;
+    let surplus = "h2 does not need ./dump.sql, which";
+    assert!(site.deploy("")?.ok()?.contains(surplus));
+    site.sh(1, "rm dump.sql")?;
+    assert!(!site.deploy("")?.ok()?.contains("dump.sql"));
+    site.sh(2, "test -e dump.sql")?;
+
+    site.sh(2, "echo 'services: {web: [}' >part.yaml")?;
+    site.deploy("")?.refused(1, &["h2", "does not load with its edited ./part.yaml"])?;
+    site.sh(2, "rm part.yaml; echo A=1 >own.env; echo B=2 >/var/lib/h2.env")?;
+    site.sh(2, "sed -i 's|build: app,|& env_file: [own.env, /var/lib/h2.env],|' compose.yaml")?;
+    site.deploy("")?.ok()?;
+    assert_eq!(site.sh(2, "docker exec shop-web-1 sh -c 'echo $A$B'")?, "12");
     site.lab.finish();
     Ok(())
 }

@@ -37,6 +37,7 @@ mod tables;
 mod sys;
 
 pub use admissions::AdmitError;
+pub use host::firewall::missed::Bridge;
 pub use host::published::published_targets;
 pub use host::underlay::{RoutedRanges, UnstableAddresses, route_source};
 pub use host::{

@@ -46,7 +46,12 @@ use self::{
     facts::{Facts, Options, records::Item},
     logins::Logins,
     observe::Inquiry,
-    plan::{deployment::Deployment, placement, summary::Summary},
+    plan::{
+        deployment::Deployment,
+        hazards::{self, Hazard},
+        placement,
+        summary::Summary,
+    },
 };
 use crate::{
     place::request::Request,
@@ -150,8 +155,12 @@ impl Deploy {
         summary.print(out)?;
 
         if !self.dry_run {
-            self.require_consent(&deployment)?;
-            let execution = Execution { agent, timeout: self.timeout };
+            self.require_consent(deployment.needs_consent())?;
+            let consent = |hazards: &[Hazard]| {
+                hazards.iter().for_each(|hazard| output::warn(format_args!("{hazard}")));
+                self.require_consent(Some(hazards::TAKES_RISKS))
+            };
+            let execution = Execution { agent, timeout: self.timeout, consent: &consent };
             let outcome = apply::apply(&deployment, &connections, &execution).await;
             index::save(&facts.fleet.workspace.project);
             if let outcome @ Outcome::BecameData(_) = outcome? {
@@ -185,17 +194,17 @@ impl Deploy {
     }
 
     /// Asks the operator to confirm, unless `--force` is given. Without a terminal, only a deployment
-    /// that endangers neither data nor a working connection may continue.
-    fn require_consent(&self, deployment: &Deployment<'_>) -> anyhow::Result<()> {
+    /// without a risky effect may continue.
+    fn require_consent(&self, risky_effect: Option<&str>) -> anyhow::Result<()> {
         if self.force {
             return Ok(());
         }
         if consent::is_interactive() {
             ensure!(
                 interrupt::while_asking(|| consent::ask("Continue?"))?,
-                "the deployment was declined, and nothing has changed"
+                "the deployment was declined, and no service has changed"
             );
-        } else if let Some(effect) = deployment.needs_consent() {
+        } else if let Some(effect) = risky_effect {
             bail!("this command would {effect}; repeat it on a terminal, or with --force");
         }
         Ok(())

@@ -55,6 +55,7 @@ requests! {
     system::Ping -> (),
     system::InspectHost -> system::Inspection,
     system::FindAccounts -> system::Namesakes,
+    system::FindBridgeRule -> Option<String>,
     system::StoreForeground -> system::StoredForeground,
 
     docker::ListContainers -> docker::Containers,
@@ -64,6 +65,7 @@ requests! {
     docker::CreateVolume -> (),
     docker::RemoveVolume -> (),
     docker::CreateNetwork -> (),
+    docker::InspectBridge -> docker::Bridge,
     docker::RemoveNetwork -> (),
 
     compose::ReadConfiguration -> String,

@@ -27,7 +27,10 @@ use self::{
     staging::Staging,
 };
 use super::{
-    agent::Agent, connections::Connections, facts::records::Item, plan::deployment::Deployment,
+    agent::Agent,
+    connections::Connections,
+    facts::records::Item,
+    plan::{deployment::Deployment, hazards::Hazard},
     progress::note,
 };
 
@@ -43,6 +46,8 @@ pub(crate) struct Execution<'a> {
     pub(crate) agent: &'a dyn Agent,
     /// The time for a container to start working.
     pub(crate) timeout: Duration,
+    /// Fails unless the operator accepts these hazards, which only a build or a pull has revealed.
+    pub(crate) consent: &'a dyn Fn(&[Hazard]) -> anyhow::Result<()>,
 }
 
 pub(crate) async fn apply(
@@ -77,7 +82,7 @@ async fn take_steps(
 ) -> anyhow::Result<Outcome> {
     drain::undo_all(execution.agent, session).await;
     records::begin(deployment, session)?;
-    let staging = preparation::prepare(deployment, session)?;
+    let staging = preparation::prepare(deployment, session, execution.consent)?;
 
     if let Some(item) = moves::transfer(deployment, session)? {
         return Ok(Outcome::BecameData(item));

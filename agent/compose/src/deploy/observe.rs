@@ -8,6 +8,7 @@
 
 pub(super) mod loader;
 mod dry_run;
+mod firewall;
 pub(super) mod mounts;
 mod images;
 mod files;
@@ -210,6 +211,7 @@ fn observe_release(
             readings.sizes = data::measure(&release.data, host, connection)?;
             readings.stamps = mounts::read_stamps(&release, host, connection)?;
             readings.copied_contents = mounts::read_copied_contents(&release, host, connection)?;
+            readings.bridge_rules = firewall::read(&release, host, connection)?;
             readings.dry_runs = dry_run::read(&release, &overrides, host, connection)?;
             Ok(readings)
         },

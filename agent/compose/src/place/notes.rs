@@ -170,12 +170,12 @@ fn duplicate(placement: &Placement<'_>, name: &str) -> Option<Advice> {
         format!("{name} has separate data on each of {hosts}, and its clients reach any of them");
     let remedy =
         "name one host, or label the service `weft.replicated: \"true\"` if that is intended";
-    Some(Advice::note("stateful-service", &[name], problem, remedy))
+    Some(Advice::note("stateful-service", &[name], problem, remedy).relevant(Relevance::Never))
 }
 
 /// Returns whether a service with data is placed on several hosts without being labelled as
 /// replicated.
-fn splits_data(placement: &Placement<'_>, name: &str) -> bool {
+pub(crate) fn splits_data(placement: &Placement<'_>, name: &str) -> bool {
     placement.record.services[name].len() > 1
         && volumes::has_data(placement.layout, name)
         && !is_replicated(&placement.layout.project.services[name].labels)

@@ -7,7 +7,10 @@ use weft_model::{CollectTree as _, Family, PortRange};
 use weft_shell::command;
 use weft_terminal::output::join_with_and;
 
-use super::{advice::Advice, traefik};
+use super::{
+    advice::{Advice, Relevance},
+    traefik,
+};
 use crate::read::{
     host_state::HostState,
     project::{Network, Port, Project, Service},
@@ -36,11 +39,7 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
         advice.extend(forbidden_label(name, service, &networks, state));
         advice.extend(traefik::check(project, name, state));
 
-        // On a Docker bridge, a port without a host address also accepts IPv6 clients, through
-        // Docker's proxy. On weft, that requires a network with IPv6.
-        let is_dual_stack =
-            binds_all_addresses && service.ports.iter().any(|port| port.host_ip.is_empty());
-        if is_dual_stack && !networks.iter().any(|network| has_ipv6(network, state)) {
+        if refuses_ipv6(project, service, state) {
             losing_ipv6.push(name);
         }
     }
@@ -49,6 +48,19 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
         advice.push(refused_ipv6(&losing_ipv6));
     }
     advice
+}
+
+/// Returns whether a service's ports accept IPv6 clients on a Docker bridge, but not on weft.
+///
+/// Docker's proxy serves them for a port without a host address. weft needs a network with IPv6.
+pub(crate) fn refuses_ipv6(project: &Project, service: &Service, state: &HostState) -> bool {
+    let networks: Vec<_> =
+        project.networks_of(service).filter(|network| !network.internal).collect();
+    service.ports.iter().any(|port| port.host_ip.is_empty())
+        && !networks.is_empty()
+        && networks
+            .iter()
+            .all(|network| binds_everywhere(network, state) && !has_ipv6(network, state))
 }
 
 fn binds_everywhere(network: &Network, state: &HostState) -> bool {
@@ -68,7 +80,7 @@ fn refused_ipv6(services: &[&str]) -> Advice {
     );
     let remedy = "set `enable_ipv6: true` on the network, or create an external one with --ipv6, \
                   and let the server listen on IPv6";
-    Advice::note("published-port", services, problem, remedy)
+    Advice::note("published-port", services, problem, remedy).relevant(Relevance::Never)
 }
 
 /// Reports a `weft.publish` label that is invalid, or that none of the service's networks allows.

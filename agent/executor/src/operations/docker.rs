@@ -21,8 +21,9 @@ use super::{
     tools_image,
 };
 use crate::protocol::docker::{
-    ChecksumInContainer, ContainerVerb, Containers, ControlContainers, CreateNetwork, CreateVolume,
-    ListContainers, NetworkDriver, ReadLog, RemoveNetwork, RemoveVolume, Volume,
+    Bridge, ChecksumInContainer, ContainerVerb, Containers, ControlContainers, CreateNetwork,
+    CreateVolume, InspectBridge, ListContainers, NetworkDriver, ReadLog, RemoveNetwork,
+    RemoveVolume, Volume,
 };
 
 /// The template for a container. It omits the environment, which has other projects' secrets.
@@ -125,6 +126,17 @@ impl Operation for CreateNetwork {
     }
 }
 
+impl Operation for InspectBridge {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Bridge> {
+        let mut docker = step.host.docker();
+        docker.args(["network", "inspect", "--format", "{{json .}}", "--", &self.name]);
+        let network = serde_json::from_slice(&step.host.run(&mut docker)?)?;
+        bridge_of(&network).context("cannot parse Docker's output")
+    }
+}
+
 impl Operation for RemoveNetwork {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         step.host.run(step.host.docker().args(["network", "rm", "--", &self.name])).map(drop)
@@ -149,6 +161,7 @@ pub(super) fn containers(host: &Host, project: Option<&str>) -> anyhow::Result<C
 pub(super) fn volumes(host: &Host) -> anyhow::Result<Vec<Volume>> {
     let format = concat!(
         r#"{"name":{{json .Name}},"driver":{{json .Driver}},"#,
+        r#""labels":{{if .Labels}}{{json .Labels}}{{else}}{}{{end}},"#,
         r#""options":{{if .Options}}{{json .Options}}{{else}}{}{{end}}}"#,
     );
     inspect_all(host, "volume", format, &[])
@@ -157,6 +170,16 @@ pub(super) fn volumes(host: &Host) -> anyhow::Result<Vec<Volume>> {
 pub(super) fn networks(host: &Host) -> anyhow::Result<BTreeSet<String>> {
     let names = host.run(host.docker().args(["network", "ls", "--format", "{{.Name}}"]))?;
     Ok(String::from_utf8_lossy(&names).lines().map(Into::into).collect_tree())
+}
+
+fn bridge_of(network: &Value) -> Option<Bridge> {
+    let interface = match network["Options"]["com.docker.network.bridge.name"].as_str() {
+        Some(name) => name.into(),
+        None => format!("br-{:.12}", network["Id"].as_str()?),
+    };
+    let pools = network["IPAM"]["Config"].as_array()?;
+    let subnets = pools.iter().filter_map(|pool| pool["Subnet"].as_str()).map(Into::into);
+    Some(Bridge { interface, subnets: subnets.collect() })
 }
 
 /// Inspects each object that `docker KIND ls` lists with `options`.

@@ -18,13 +18,13 @@ use weft_host::container::host_file;
 use weft_model::CollectTree as _;
 
 use super::{
-    Operation, docker, lock,
+    Account, Operation, docker, lock,
     step::{Host, Step, successful},
 };
 use crate::{
     protocol::system::{
-        FindAccounts, InspectHost, Inspection, Lock, LockResult, Namesakes, Ping, StoreForeground,
-        StoredForeground, System, User,
+        FindAccounts, FindBridgeRule, InspectHost, Inspection, Lock, LockResult, Namesakes, Ping,
+        StoreForeground, StoredForeground, System, User,
     },
     tree::Owner,
 };
@@ -84,6 +84,23 @@ impl Operation for FindAccounts {
             users: find_ids(step.host, "passwd", self.users)?,
             groups: find_ids(step.host, "group", self.groups)?,
         })
+    }
+}
+
+impl Operation for FindBridgeRule {
+    const IS_CANCELLABLE: bool = true;
+
+    fn perform(self, _: &mut Step<'_>) -> anyhow::Result<Option<String>> {
+        let subnets = self.bridge.subnets.iter().map(|subnet| subnet.parse());
+        let bridge = weft_vxlan::Bridge {
+            subnets: subnets.collect::<Result<_, _>>().context("cannot parse a bridge's subnet")?,
+            interface: self.bridge.interface,
+        };
+        Ok(bridge.find_rule(&weft_vxlan::Namespace::current()?)?)
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::Root
     }
 }
 

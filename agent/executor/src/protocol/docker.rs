@@ -57,6 +57,8 @@ pub struct Volume {
     pub name: String,
     pub driver: String,
     pub options: BTreeMap<String, String>,
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
 }
 
 impl Volume {
@@ -100,6 +102,18 @@ pub struct CreateNetwork {
 pub enum NetworkDriver {
     Bridge,
     Weft,
+}
+
+/// Describes a network with the driver `bridge`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct InspectBridge {
+    pub name: String,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Bridge {
+    pub interface: String,
+    pub subnets: Vec<String>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]

@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::docker::{Containers, Volume};
+use super::docker::{Bridge, Containers, Volume};
 use crate::tree::Owner;
 
 /// Takes the host's deployment lock, which lasts until the login ends.
@@ -71,6 +71,13 @@ pub struct System {
 pub struct User {
     pub name: String,
     pub home: String,
+}
+
+/// Names a firewall chain with a rule that may drop forwarded traffic by the bridge's subnet or
+/// interface. Docker's own rules do not count.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct FindBridgeRule {
+    pub bridge: Bridge,
 }
 
 /// Looks up users and groups by their names.

@@ -97,8 +97,9 @@ fn await_earlier_steps(host: &Host) -> anyhow::Result<nix::fcntl::Flock<File>> {
 }
 
 fn start_container(host: &Host) -> anyhow::Result<Link> {
-    // Trusted extended attributes are invisible without SYS_ADMIN.
-    let options = ["--interactive", "--network", "none", "--cap-add", "SYS_ADMIN"];
+    // Trusted extended attributes are invisible without SYS_ADMIN, and the host's firewall is
+    // invisible without its network and NET_ADMIN.
+    let options = ["--interactive", "--network=host", "--cap-add=SYS_ADMIN", "--cap-add=NET_ADMIN"];
     let mut container = host_tools::command(host, options)?;
     container.arg(format!("--root-of={}", host.project));
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
-use weft_testbed::{Block, Ran, eventually};
+use weft_testbed::{Block, Ran, eventually, previous_release};
 
 use super::site::{Fault, IDLE, Site, TIMEOUT};
 
@@ -33,6 +33,63 @@ fn old_copies_never_serve_again() -> anyhow::Result<()> {
         site.sh(2, "docker exec shop-db-1 cat /data/rows /more/rows")?,
         "newer orders\ninvoices"
     );
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose, SSH and the previous release: run `make test-deploy`"]
+fn no_second_database_starts_unasked() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "services:
+  app: {{{IDLE}}}
+  cache: {{{IDLE}, volumes: ['cache:/cache']}}
+  db: {{{IDLE}, volumes: ['data:/data']}}
+  reader: {{{IDLE}, volumes: ['assets:/assets:ro']}}
+volumes: {{assets: , cache: , data: }}"
+    ))?;
+    site.sh(1, "docker compose up -d; echo logo >../docker/volumes/shop_assets/_data/logo")?;
+    write(&site, 1, "orders")?;
+    let unforced = |options: &str| site.try_sh(1, &format!("weft compose deploy {options}"));
+
+    // An empty volume and a missing one both get a placeholder.
+    site.sh(2, "docker volume create shop_data")?;
+    let plan = unforced("--place app=h1,h2")?.ok()?;
+    assert!(
+        plan.contains("h2 will get a placeholder for shop_assets, shop_cache and shop_data"),
+        "{plan}"
+    );
+    assert!(unforced("")?.ok()?.contains("Every host is up to date."));
+    site.sh(2, "docker compose down")?;
+    for service in ["db", "cache"] {
+        site.try_sh(2, &format!("docker compose -f compose.yaml up -d {service}"))?
+            .refused(1, &["moved-by-weft"])?;
+    }
+    site.sh(2, "docker compose -f compose.yaml down; docker compose up -d")?;
+    site.expect_running(&["app cache db reader", "app"])?;
+
+    // A pruned placeholder returns, and nothing restarts for it.
+    let starts = "docker inspect -f '{{.State.StartedAt}}' $(docker ps -q)";
+    let started = [site.sh(1, starts)?, site.sh(2, starts)?];
+    site.sh(2, "docker volume rm shop_data")?;
+    assert!(unforced("")?.ok()?.contains("h2 will get a placeholder for shop_data,"));
+    assert_eq!([site.sh(1, starts)?, site.sh(2, starts)?], started);
+
+    // A further replica needs consent, or the label.
+    let split = unforced("--place cache=h1,h2")?;
+    assert!(split.stdout.contains("cache will have separate data on each of h1 and h2"), "{split}");
+    split.refused(1, &["--force"])?;
+    site.sh(1, r#"sed -i 's/^  cache: {/&labels: {weft.replicated: "true"}, /' compose.yaml"#)?;
+    unforced("--place cache=h1,h2")?.ok()?;
+
+    // A further reader replaces the placeholder with the data, and so does the previous release.
+    site.deploy("--place reader=h1,h2")?.ok()?;
+    let previous = previous_release()?;
+    site.sh(1, &format!("'{}' compose deploy --force --place db=h2", previous.display()))?;
+    site.expect_running(&["app cache reader", "app cache db reader"])?;
+    assert_eq!(read(&site, 2)?, "orders");
+    assert_eq!(site.sh(2, "docker exec shop-reader-1 cat /assets/logo")?, "logo");
     site.lab.finish();
     Ok(())
 }

@@ -68,6 +68,122 @@ fn service_never_starts_without_its_data_unasked() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn new_image_never_drops_a_volume_unasked() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    let unforced = || site.try_sh(1, "weft compose deploy 2>&1");
+    let declare = |path: &str| {
+        site.sh(
+            1,
+            &format!(r"mkdir -p db; printf 'FROM weft-test\nVOLUME {path}\n' >db/Dockerfile"),
+        )
+    };
+    let write = |settings: &str| {
+        site.write_project(&format!(
+            "services: {{db: {{command: sleep 1d, stop_signal: KILL, {settings}}}}}"
+        ))
+    };
+    let expect_refusal = || -> anyhow::Result<()> {
+        let ran = unforced()?;
+        ensure!(ran.stdout.contains("db will start without its data in /data/17 on h1"), "{ran}");
+        ensure!(ran.stdout.contains("--force") && ran.ok().is_err(), "it has not refused");
+        Ok(())
+    };
+
+    declare("/data/17")?;
+    write("build: db")?;
+    unforced()?.ok()?;
+    let container = site.sh(1, "docker exec shop-db-1 touch /data/17/rows; docker ps -q")?;
+
+    // Only the build reveals the new path.
+    declare("/data")?;
+    expect_refusal()?;
+    site.deploy("--place db=h2")?.refused(1, &["cannot move the data in /data/17"])?;
+    assert_eq!(site.sh(1, "docker ps -q")?, container);
+
+    // The plan knows an existing image, with a container or without one.
+    write("image: weft-test")?;
+    site.deploy("--place db=h1 --dry-run | grep 'without its data'")?.ok()?;
+    write("build: db")?;
+    declare("/data/17")?;
+    site.deploy("--place db=h1")?.ok()?;
+    write("image: weft-test")?;
+    site.sh(1, "weft compose down")?;
+    expect_refusal()?;
+
+    declare("/data")?;
+    write("build: db, volumes: [/data/17]")?;
+    unforced()?.ok()?;
+    site.sh(1, "docker exec shop-db-1 ls /data/17/rows")?;
+
+    // One consent is enough.
+    write("build: db")?;
+    expect_refusal()?;
+    site.deploy("")?.ok()?;
+    site.sh(1, "weft compose down")?;
+    unforced()?.ok()?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn leaving_a_bridge_opens_and_closes_no_port_unasked() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    let write = |web_network: &str, default_network: &str| {
+        let server = "image: weft-test, command: httpd -f -h /etc, stop_signal: KILL";
+        site.write_project(&format!(
+            "services:
+  db: {{{server}, ports: ['5432:80']}}
+  web: {{{server}, ports: ['0.0.0.0:8080:80'], networks: [{web_network}]}}
+networks: {{default: {{{default_network}}}, edge: {{external: true}}}}"
+        ))
+    };
+    let deploy = || site.try_sh(1, "weft compose deploy --place web=h2");
+    let expect_risk = |words: &str| -> anyhow::Result<()> {
+        let ran = deploy()?;
+        ensure!(ran.stdout.contains(words), "{ran}");
+        ran.refused(1, &["--force"]).map(drop)
+    };
+    let visit = |address: &str| {
+        let url = format!("http://{address}:5432/hosts");
+        site.lab.underlay_sh(&format!("curl --noproxy '*' -fsS -m 3 '{url}'"))
+    };
+    let address = site.lab.host(1).address().to_string();
+
+    write("edge", "")?;
+    site.sh(1, "docker network create edge; docker compose up -d")?;
+    eventually(TIMEOUT, "the port is open", || visit(&address))?;
+
+    // A rule for Docker's addresses keeps the port closed, until it names the port instead.
+    let by_subnet = "-d 172.16.0.0/12 -m conntrack --ctstate NEW -j DROP";
+    site.sh(1, &format!("iptables -I DOCKER-USER {by_subnet}"))?;
+    expect_risk("of the bridge shop_default (chain DOCKER-USER")?;
+    let by_port = "-p tcp -m conntrack --ctorigdstport 5432 -j DROP";
+    site.sh(1, &format!("iptables -R DOCKER-USER 1 {by_port}"))?;
+
+    site.sh(1, "ip address add 2001:db8::11/64 dev eth0 nodad")?;
+    site.lab.underlay_sh("ip address add 2001:db8::1/64 dev br0 nodad")?;
+    eventually(TIMEOUT, "Docker's proxy serves IPv6", || visit("[2001:db8::11]"))?;
+    expect_risk("the ports of db will refuse IPv6 visitors")?;
+
+    write("edge", "enable_ipv6: true")?;
+    deploy()?.ok()?;
+    eventually(TIMEOUT, "weft serves IPv6", || visit("[2001:db8::11]"))?;
+    ensure!(visit(&address).is_err(), "the firewall has missed the port");
+
+    // An edit can leave a bridge too. On h2, a user who is not root reads the firewall.
+    site.sh(2, "iptables -I DOCKER-USER -o br-+ -m conntrack --ctstate NEW -j DROP")?;
+    deploy()?.ok()?;
+    write("default", "enable_ipv6: true")?;
+    expect_risk(
+        "A firewall rule on h2 drops traffic by the subnet or interface of the bridge edge",
+    )?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn impossible_placement_stops_nothing() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     let address = site.lab.host(1).address();

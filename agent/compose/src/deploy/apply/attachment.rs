@@ -121,6 +121,7 @@ pub(crate) fn record_volumes(
             continue;
         }
 
+        forget_unmounted(host, container);
         for mount in container.mounts.iter().filter(|mount| mount.is_anonymous()) {
             let item = Item::Anonymous {
                 service: service.into(),
@@ -133,6 +134,20 @@ pub(crate) fn record_volumes(
         }
     }
     host.save_copies()
+}
+
+/// Stops counting an anonymous volume as current once its container has run without that path.
+fn forget_unmounted(host: &mut LiveHost<'_>, container: &Container) {
+    for (item, copies) in &mut host.copies {
+        if let Item::Anonymous { service, replica, target } = item
+            && service == container.service()
+            && *replica == container.replica()
+            && copies.parked.is_none()
+            && container.mounts.iter().all(|mount| mount.destination != *target)
+        {
+            copies.current = false;
+        }
+    }
 }
 
 fn attach_path(host: &mut LiveHost<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {

@@ -18,12 +18,12 @@ use std::{
     io::Write,
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use weft_executor::paths::dotted;
 use weft_executor::protocol::{
     data::{
-        Content, DigestData, FingerprintData, ReceiveData, RemovePlaceholder, Retire, SendData,
-        VerifyCopy,
+        Content, DigestData, FingerprintData, ProbePaths, ReceiveData, RemovePlaceholder, Retire,
+        SendData, VerifyCopy,
     },
     docker::{CreateVolume, RemoveVolume},
 };
@@ -187,6 +187,9 @@ impl Mover<'_> {
         let host = session.host_mut(task.host);
 
         match task.action {
+            Action::Block => step(host, &format!("creating a placeholder for {item}"), |host| {
+                block(deployment, host, surveyed)
+            })?,
             Action::Adopt(slot) => adopt(host, surveyed, slot),
             Action::Stop => stop(host, &surveyed.usage)?,
             Action::Reject(slot) => step(host, &format!("marking {item} as old"), |host| {
@@ -306,7 +309,7 @@ impl Mover<'_> {
         if let Some(container) =
             host.own_containers().find(|container| is_running_member(&surveyed.usage, container))
         {
-            anyhow::bail!(
+            bail!(
                 "something has started {} again; stop any unit or job that runs Compose there",
                 container.name()
             );
@@ -453,6 +456,26 @@ fn retire(
         create_placeholder(deployment, host, name)?;
     }
     Ok(())
+}
+
+/// Replaces a missing or empty volume with a placeholder.
+fn block(
+    deployment: &Deployment<'_>,
+    host: &LiveHost<'_>,
+    surveyed: &Surveyed,
+) -> anyhow::Result<()> {
+    let Item::Volume(name) = &surveyed.item else { bail!("it is not a named volume") };
+    let place = &surveyed.places[&host.id];
+    if place.volume.is_some() {
+        // Look again, because the builds may have taken minutes. Docker itself refuses to remove a
+        // volume that has got a container meanwhile.
+        let paths = vec![place.path.clone()];
+        let probes = host.call(ProbePaths { directory: host.directory.clone(), paths })?;
+        let is_filled = probes.iter().any(|probe| probe.content == Content::Filled);
+        ensure!(!is_filled, "something has written to it since the plan was made");
+        host.call(RemoveVolume { name: name.clone() })?;
+    }
+    create_placeholder(deployment, host, name)
 }
 
 /// Creates a volume named `name` that Docker cannot mount. It gets Compose's labels, so that `up`

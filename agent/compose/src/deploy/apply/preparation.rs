@@ -1,13 +1,11 @@
 //! Brings the images to their hosts, and checks each host's configuration, before any service stops.
 
-use std::path::Path;
-
 use anyhow::{Context as _, ensure};
 use weft_executor::protocol::{
     data::RemovePlaceholder,
     docker::{CreateNetwork, CreateVolume},
     files::{FileText, RemoveFiles, WriteFiles},
-    images::{InspectImages, RemoveDrafts},
+    images::RemoveDrafts,
 };
 
 use super::{
@@ -28,6 +26,10 @@ use crate::{
             deployment::Deployment,
             externals::{self, Creation},
             files,
+            hazards::{
+                Hazard,
+                volumes::{self, NewImage},
+            },
             overrides::Phase,
             release::Release,
             staging::Installation,
@@ -42,6 +44,7 @@ use crate::{
 pub(super) fn prepare<'a>(
     deployment: &'a Deployment<'a>,
     session: &mut Session<'_>,
+    consent: &dyn Fn(&[Hazard]) -> anyhow::Result<()>,
 ) -> anyhow::Result<Staging<'a>> {
     let release = &deployment.release;
     let mut staging = Staging::new(deployment);
@@ -51,7 +54,17 @@ pub(super) fn prepare<'a>(
         create_externals(release, host)
     })?;
 
-    staging.add_images(images::deliver(&release.images.supplies, release.facts, session)?);
+    let deliveries = images::deliver(&release.images.supplies, release.facts, session)?;
+    let new_images: Vec<_> = deliveries
+        .iter()
+        .map(|delivery| NewImage {
+            host: delivery.host,
+            tag: delivery.tag.clone(),
+            image: delivery.image.clone(),
+        })
+        .collect();
+    staging.add_images(deliveries);
+    check_losses(deployment, &staging, &new_images, consent)?;
 
     match deployment.installation {
         Installation::Staged => staging.check_unchanged_inputs(session)?,
@@ -75,6 +88,19 @@ pub(super) fn clean_up(deployment: &Deployment<'_>, session: &mut Session<'_>) {
         }
         Ok(())
     });
+}
+
+/// Asks for consent to the losses that the plan could not know before the images were there.
+fn check_losses(
+    deployment: &Deployment<'_>,
+    staging: &Staging<'_>,
+    new_images: &[NewImage],
+    consent: &dyn Fn(&[Hazard]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let units = deployment.units_with(&staging.image_changes());
+    let mut hazards = volumes::dropped(&deployment.release, &units, new_images)?;
+    hazards.retain(|hazard| !deployment.hazards.contains(hazard));
+    if hazards.is_empty() { Ok(()) } else { consent(&hazards) }
 }
 
 fn prepare_local_directory(release: &Release<'_>, here: &mut LiveHost<'_>) -> anyhow::Result<()> {
@@ -145,7 +171,7 @@ fn install_first(
         let project = configuration::check(release, host, NEXT_OVERRIDE)
             .with_context(|| failed(&host.name, "checking the configuration"))?;
         let mut arriving = release.data.items_with(host.id, Action::Accept);
-        arriving.try_for_each(|surveyed| check_mount(host, &project, surveyed, release))
+        arriving.try_for_each(|surveyed| check_mount(host, &project, surveyed))
     })
 }
 
@@ -160,14 +186,9 @@ fn write_next_override(deployment: &Deployment<'_>, host: &LiveHost<'_>) -> anyh
     host.call(WriteFiles { files })
 }
 
-/// Fails unless a service on the host will mount the arriving item. The host's own `.env` or image
+/// Fails unless a service on the host will mount the arriving item. The host's own `.env`
 /// can point the service to another volume or path.
-fn check_mount(
-    host: &LiveHost<'_>,
-    project: &Project,
-    surveyed: &Surveyed,
-    release: &Release<'_>,
-) -> anyhow::Result<()> {
+fn check_mount(host: &LiveHost<'_>, project: &Project, surveyed: &Surveyed) -> anyhow::Result<()> {
     let Surveyed { item, usage, places, .. } = surveyed;
     let mut mounts = usage
         .services
@@ -182,19 +203,12 @@ fn check_mount(
         Item::ProjectPath(_) | Item::OutsidePath(_) => mounts
             .filter_map(|mount| mounted_path(project, mount))
             .any(|path| path.starts_with(&places[&host.id].path)),
-        Item::Anonymous { service, target, .. } => {
-            let references = vec![release.facts.views.of(host.id).project.image_of(service)];
-            let image = host.call(InspectImages { references })?.pop().flatten();
-            let in_image = image.iter().flat_map(|image| &image.volumes);
-            mounts
-                .map(|mount| &mount.target)
-                .chain(in_image)
-                .any(|path| Path::new(path) == Path::new(target))
-        }
+        // This depends on the image, so `check_losses` has covered it.
+        Item::Anonymous { .. } => true,
     };
     ensure!(
         is_mounted,
-        "{} would not mount {item} on {}; give it the same .env, image and paths as on its present host",
+        "{} would not mount {item} on {}; give it the same .env and paths as on its present host",
         usage.first_service(),
         host.name
     );

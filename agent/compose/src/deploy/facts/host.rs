@@ -85,6 +85,8 @@ pub(crate) struct Readings {
     pub(crate) copied_contents: BTreeMap<String, BTreeMap<String, String>>,
     /// The user who runs Compose, if a mount depends on that.
     pub(crate) compose_user: Option<User>,
+    /// For each bridge that a service with a port leaves, the firewall chain with a rule for it.
+    pub(crate) bridge_rules: BTreeMap<String, Option<String>>,
     pub(crate) dry_runs: Vec<ServicesDryRun>,
 }
 

@@ -61,13 +61,14 @@ impl<'a> Deployment<'a> {
             overrides,
             held: staging::held_services(&release, &units),
             units: Vec::new(),
-            hazards: hazards::find(&release)?,
+            hazards: Vec::new(),
             advice: facts.review.findings.iter().map(Finding::advice).collect(),
             predictions,
             release,
         };
         deployment.check_held_networks()?;
         deployment.units = deployment.units_with(&deployment.release.images.changes);
+        deployment.hazards = hazards::find(&deployment.release, &deployment.units)?;
         for host in fleet.others() {
             deployment.release.leave_mounts(host, &deployment.held);
         }
@@ -97,7 +98,7 @@ impl<'a> Deployment<'a> {
         } else if self.release.images.endangers_data() {
             Some("give a service with data another image")
         } else if breaks_connection || self.hazards.iter().any(|hazard| hazard.needs_consent) {
-            Some("cut a service off from its data or a connection, as the risks above describe")
+            Some(hazards::TAKES_RISKS)
         } else {
             None
         }

@@ -2,29 +2,46 @@
 //!
 //! A plan that cannot work is refused. One that the operator may have intended is a [`Hazard`].
 
+pub(crate) mod bridges;
 mod connections;
+mod replicas;
+pub(crate) mod volumes;
 mod mounts;
 pub(crate) mod homes;
 mod ports;
 mod space;
 
+use std::fmt;
+
 use anyhow::{anyhow, bail};
 use weft_shell::command;
 use weft_terminal::output::join_with_and;
 
-use super::{data::planner::Action, externals, placement::advice_as_error, release::Release};
+use super::{
+    data::planner::Action, externals, placement::advice_as_error, release::Release, unit::Unit,
+};
 use crate::{
     deploy::facts::{Facts, container::Container, fleet::Fleet, host::Host},
     review::{advice::Advice, swarm},
 };
 
 /// A risk that needs the same consent as a move of data.
+#[derive(Eq, PartialEq)]
 pub(crate) struct Hazard {
     pub(crate) problem: String,
     pub(crate) remedy: String,
     /// Whether it affects a service that has run. Otherwise the plan only mentions it.
     pub(crate) needs_consent: bool,
 }
+
+impl fmt::Display for Hazard {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.problem, self.remedy)
+    }
+}
+
+/// The effect of a deployment with a hazard, for the request for consent.
+pub(crate) const TAKES_RISKS: &str = "take the risks that are described above";
 
 /// Fails if the deployment cannot work.
 pub(crate) fn refuse(release: &Release<'_>) -> anyhow::Result<()> {
@@ -46,16 +63,19 @@ pub(crate) fn refuse(release: &Release<'_>) -> anyhow::Result<()> {
     check_unfinished_release(release, fleet)
 }
 
-pub(crate) fn find(release: &Release<'_>) -> anyhow::Result<Vec<Hazard>> {
+pub(crate) fn find(release: &Release<'_>, units: &[Unit]) -> anyhow::Result<Vec<Hazard>> {
     let fleet = &release.facts.fleet;
     let user_paths = &homes::user_paths(release);
-    let mut hazards = Vec::new();
+    let mut hazards = replicas::split_data(release);
+    hazards.extend(volumes::dropped(release, units, &[])?);
     for id in fleet.ids() {
         let host = &fleet.hosts[&id];
         hazards.extend(mounts::dropped_data(release, host, user_paths)?);
         hazards.extend(mounts::data_without_heir(release, host)?);
         hazards.extend(mounts::missing_paths(release, host, fleet, user_paths)?);
         hazards.extend(connections::cut_neighbours(release.placement, host));
+        hazards.extend(bridges::bypassed_rules(release, host)?);
+        hazards.extend(bridges::refused_ipv6(release, host));
     }
     Ok(hazards)
 }

@@ -176,9 +176,7 @@ fn sections(deployment: &Deployment<'_>) -> Sections {
     let fleet = &release.facts.fleet;
     let services = Services { deployment, fleet };
     let mut sections = Sections::default();
-    for Hazard { problem, remedy, .. } in &deployment.hazards {
-        sections.risks.push(format!("{problem} {remedy}"));
-    }
+    sections.risks.extend(deployment.hazards.iter().map(Hazard::to_string));
     if !fleet.unreachable.is_empty() {
         let hosts = fleet.names(&fleet.unreachable);
         sections.risks.push(format!("SSH cannot reach {hosts}, where nothing will change."));

@@ -9,6 +9,7 @@
 //!
 //! The current copy is the one with the latest data. When services leave a host, weft puts a
 //! *placeholder* in the place. Docker cannot mount it, so they cannot start there without data.
+//! A named volume also gets one on the hosts where its services have never been.
 //!
 //! The planner lists every copy that may be current. It continues only if each of them stays on its
 //! host or has a new host to go to. Otherwise the operator must choose. It never ranks copies.
@@ -68,6 +69,8 @@ pub(crate) struct Observation {
     pub(crate) can_retire: bool,
     /// Whether the place can be replaced with a placeholder, which Docker cannot mount.
     pub(crate) can_block: bool,
+    /// Whether the place gets a placeholder even if it has never had the data.
+    pub(crate) is_guarded: bool,
     /// The other hosts on which the item's path refers to the same storage, such as one NFS export.
     pub(crate) shares_with: Nodes,
 }
@@ -86,6 +89,13 @@ impl Observation {
     fn is_attaching(&self) -> bool {
         let has_begun = self.copies.current && self.copies.parked.is_some();
         has_begun && !self.can_retire && self.usage != Usage::HasRun
+    }
+
+    /// Returns whether a command that bypasses the override could start the services here without
+    /// data, and a placeholder would disturb nothing.
+    fn needs_placeholder(&self) -> bool {
+        let is_vacant = matches!(self.content, Content::Missing | Content::Empty);
+        self.is_guarded && self.can_retire && is_vacant && self.usage == Usage::NoContainer
     }
 
     /// Returns whether a deployment record or a container that has run shows that services have
@@ -168,6 +178,8 @@ pub(crate) struct Step {
 /// An operation on one host. The variants are declared in the order in which they run.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Action {
+    /// Puts a placeholder in a place that has no data and no container.
+    Block,
     /// Records an existing copy as current.
     Adopt(Slot),
     /// Stops the item's services.
@@ -558,13 +570,16 @@ impl Situation {
             // on any host that has given up its copy, because `docker compose down -v` may have
             // removed an earlier placeholder.
             Content::Missing | Content::Empty => {
-                observation.can_block && (gives_up || observation.copies.outdated.is_some())
+                let had_data = gives_up || observation.copies.outdated.is_some();
+                observation.can_block && (had_data || (observation.is_guarded && counts_as_current))
             }
         };
         if should_retire && observation.can_retire {
             plan.add(host, Action::Retire);
         } else if observation.content == Content::Filled {
             plan.left.insert(host);
+        } else if observation.needs_placeholder() {
+            plan.add(host, Action::Block);
         }
     }
 
@@ -618,13 +633,13 @@ impl Plan {
         for Step { action, host } in self.steps.clone() {
             match action {
                 Action::Receive { from, .. } => self.add(from, Action::Stop),
-                Action::Reject(_)
-                | Action::Forget
-                | Action::Retire
-                | Action::Unblock
-                | Action::Attach => self.add(host, Action::Stop),
-                Action::Adopt(_)
+                Action::Reject(_) | Action::Forget | Action::Retire | Action::Attach => {
+                    self.add(host, Action::Stop)
+                }
+                Action::Block
+                | Action::Adopt(_)
                 | Action::Stop
+                | Action::Unblock
                 | Action::HandOver(_)
                 | Action::Accept
                 | Action::Open => {}

@@ -11,7 +11,7 @@ use weft_executor::protocol::{
     data::{Content, Probe},
     docker::Volume,
 };
-use weft_host::container::engine::Mount;
+use weft_host::container::{engine::Mount, naming::PROJECT};
 use weft_model::NodeId;
 
 use super::{
@@ -262,6 +262,7 @@ impl Surveyed {
             && copies.outdated.is_some()
             && copies.outdated.as_ref() == host.readings.fingerprints.get(&place.path);
 
+        let place = &self.places[&host.id];
         let observation = Observation {
             content,
             usage: container_usage,
@@ -271,11 +272,22 @@ impl Surveyed {
             // placeholder over the live file on the new host. A directory is safe, because rsync
             // does not replace a filled directory with a placeholder.
             can_block: !copies.file && !matches!(self.item, Item::Anonymous { .. }),
+            is_guarded: self.is_plain_volume(host),
             copies,
             shares_with: Nodes::new(),
         };
         self.situation.hosts.insert(host.id, observation);
         Ok(())
+    }
+
+    /// Returns whether the item is a named volume that Compose would create on `host` again just
+    /// as it is, and that no other project has created there.
+    fn is_plain_volume(&self, host: &Host) -> bool {
+        let Item::Volume(name) = &self.item else { return false };
+        host.volumes.get(name).is_none_or(|volume| {
+            let owner = volume.labels.get(PROJECT);
+            volume.options.is_empty() && owner.is_none_or(|owner| *owner == host.project)
+        })
     }
 
     fn add_path_facts(&mut self, path: &DataPath) {

@@ -191,7 +191,7 @@ impl Successor<'_> {
         let replacement = self.replacement(old);
 
         let is_data = match old.kind.as_str() {
-            // Compose passes an anonymous volume on, unless another mount takes its place.
+            // The module `volumes` covers an anonymous volume that no other mount replaces.
             "volume" => replacement.is_some() || !old.is_anonymous(),
             "bind" => {
                 let is_in_use =

@@ -25,6 +25,16 @@ pub(crate) fn add(sections: &mut Sections, deployment: &Deployment<'_>, fleet: &
     }
 
     for id in fleet.ids() {
+        let blocked = deployment.release.data.items_with(id, Action::Block);
+        let volumes: Vec<_> = blocked.map(|surveyed| surveyed.item.to_string()).collect();
+        if !volumes.is_empty() {
+            sections.routine.push(format!(
+                "{} will get a placeholder for {}, so that no service starts there without that data.",
+                fleet.name(id),
+                join_with_and(volumes)
+            ));
+        }
+
         let mut items = deployment.release.data.items.iter();
         if items
             .any(|surveyed| surveyed.plan.has(id, |action| matches!(action, Action::HandOver(_))))

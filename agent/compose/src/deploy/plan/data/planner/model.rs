@@ -110,6 +110,7 @@ impl Host {
             is_outdated: self.copies.outdated.as_deref() == Some(UNCHANGED),
             can_retire: true,
             can_block: true,
+            is_guarded: true,
             ..Observation::default()
         }
     }
@@ -187,6 +188,10 @@ impl World {
     ) {
         let host = self.host(id);
         match action {
+            Action::Block => {
+                assert!(host.place.is_none() && id != destination);
+                host.is_blocked = true;
+            }
             Action::Adopt(slot) => host.copies.adopt(slot),
             Action::Stop => {}
             Action::Reject(slot) => host.copies.give_up(slot, UNCHANGED.into()),

@@ -116,6 +116,32 @@ fn replicas_keep_their_own_data() {
     assert!(situation.plan().unwrap().has(node(3), |action| action == copy));
 }
 
+#[test]
+fn unused_volume_gets_a_placeholder_without_a_stop() {
+    let staying = |other| {
+        let other = Observation { is_guarded: true, ..other };
+        steps(&Situation { after: nodes([1]), ..moving([in_use(), other]) })
+    };
+
+    assert_eq!(staying(empty()), "Block 2, Adopt 1");
+    assert_eq!(staying(Observation { content: Content::Missing, ..empty() }), "Block 2, Adopt 1");
+    for untouched in [
+        blocked(),
+        stray(),
+        Observation { can_retire: false, ..empty() },
+        Observation { usage: Usage::NeverStarted, ..empty() },
+    ] {
+        assert_eq!(staying(untouched), "Adopt 1");
+    }
+}
+
+#[test]
+fn further_host_loses_its_placeholder_without_a_stop() {
+    let situation = Situation { after: nodes([1, 2]), ..moving([in_use(), blocked()]) };
+
+    assert_eq!(steps(&situation), "Adopt 1, Unblock 2, Open 2");
+}
+
 /// Returns a move from the first host to the second.
 fn moving<const N: usize>(hosts: [Observation; N]) -> Situation {
     let hosts = (1..).map(node).zip(hosts).collect();
@@ -135,6 +161,10 @@ fn empty() -> Observation {
         can_block: true,
         ..Observation::default()
     }
+}
+
+fn blocked() -> Observation {
+    Observation { content: Content::Placeholder, ..empty() }
 }
 
 fn stray() -> Observation {

@@ -1,0 +1,56 @@
+//! Finds the services that would get a second, separate set of data under one name.
+
+use weft_executor::protocol::data::Content;
+use weft_model::NodeId;
+
+use super::Hazard;
+use crate::{
+    deploy::plan::{data::survey::Surveyed, release::Release},
+    place::notes::splits_data,
+    read::record::Nodes,
+};
+
+/// Reports each service with data that gets an additional host, unless it is declared as replicated.
+pub(crate) fn split_data(release: &Release<'_>) -> Vec<Hazard> {
+    let placement = release.placement;
+    let mut hazards = Vec::new();
+    for name in release.data.stateful.iter().filter(|name| splits_data(placement, name)) {
+        let hosts = &placement.record.services[name];
+        let mut items: Vec<_> = release.data.items.iter().collect();
+        items.retain(|surveyed| {
+            surveyed.usage.is_essential && surveyed.usage.services.contains(name)
+        });
+
+        // The override can name a host on which the service has never been able to start.
+        let mut former_hosts = placement.before.get(name.as_str()).cloned().unwrap_or_default();
+        former_hosts.retain(|host| !items.iter().any(|surveyed| is_blocked(surveyed, *host)));
+
+        let shares_all = !items.is_empty() && items.iter().all(|item| is_shared(item, hosts));
+        if hosts.len() > former_hosts.len() && !shares_all && !placement.is_dormant(name) {
+            hazards.push(Hazard {
+                problem: format!(
+                    "{name} will have separate data on each of {}, and its clients reach any of them.",
+                    release.facts.fleet.names(hosts)
+                ),
+                remedy: "Name one host, or label the service `weft.replicated: \"true\"` if that is intended."
+                    .into(),
+                needs_consent: true,
+            });
+        }
+    }
+    hazards
+}
+
+fn is_blocked(surveyed: &Surveyed, host: NodeId) -> bool {
+    let observation = surveyed.situation.hosts.get(&host);
+    observation.is_some_and(|observation| observation.content == Content::Placeholder)
+}
+
+/// Returns whether the item is the same storage on all `hosts`.
+fn is_shared(surveyed: &Surveyed, hosts: &Nodes) -> bool {
+    hosts.iter().all(|host| {
+        let others = hosts - &Nodes::from([*host]);
+        let observation = surveyed.situation.hosts.get(host);
+        observation.is_some_and(|observation| others.is_subset(&observation.shares_with))
+    })
+}

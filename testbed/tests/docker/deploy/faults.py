@@ -141,7 +141,7 @@ def count(description):
 
 
 def matches(name, pattern):
-    return subprocess.run(["grep", "-q", f"^{pattern}"], input=name.encode()).returncode == 0
+    return subprocess.run(["grep", "-q", f"^{pattern}"], input=name.encode(), check=False).returncode == 0
 
 
 def spare(name):

@@ -5,10 +5,13 @@ use std::{
     io,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::Path,
-    time::UNIX_EPOCH,
 };
 
 use anyhow::Context as _;
+use rustix::{
+    fs::{AtFlags, CWD, StatxFlags, statx},
+    io::Errno,
+};
 use weft_host::container::volumes::PLACEHOLDER;
 
 use super::record;
@@ -185,12 +188,26 @@ fn stamp(path: &Path) -> io::Result<Option<Stamp>> {
     } else {
         checksum(path)?
     };
-    let age = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     Ok(Some(Stamp {
         checksum,
-        created: age.and_then(|age| age.as_nanos().try_into().ok()).unwrap_or(0),
+        created: creation_time(path)?,
         changed: change_time(&metadata).max(change_time(&path.symlink_metadata()?)),
     }))
+}
+
+/// Returns zero if the kernel or the file system does not know the time. `Metadata::created` always
+/// fails with musl, so this asks the kernel itself.
+fn creation_time(path: &Path) -> io::Result<i64> {
+    let status = match statx(CWD, path, AtFlags::empty(), StatxFlags::BTIME) {
+        Err(Errno::NOSYS) => return Ok(0),
+        result => result?,
+    };
+    if status.stx_mask & StatxFlags::BTIME.bits() == 0 {
+        return Ok(0);
+    }
+
+    let time = status.stx_btime;
+    Ok(time.tv_sec.saturating_mul(1_000_000_000).saturating_add(time.tv_nsec.into()))
 }
 
 fn change_time(metadata: &Metadata) -> i64 {
@@ -203,7 +220,7 @@ fn is_forbidden(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::{os::unix::fs::symlink, time::UNIX_EPOCH};
 
     use nix::{sys::stat::Mode, unistd::mkfifo};
     use tempfile::TempDir;
@@ -247,6 +264,18 @@ mod tests {
         let expected = checksum(&project.path().join("conf/a")).unwrap();
         assert_eq!(stamps[0].as_ref().unwrap().checksum, expected);
         assert!(stamps[1..].iter().all(Option::is_none));
+    }
+
+    #[test]
+    fn creation_time_is_in_nanoseconds() {
+        let project = project();
+        let path = project.path().join("conf/a");
+
+        if let Ok(created) = path.metadata().unwrap().created() {
+            let expected = created.duration_since(UNIX_EPOCH).unwrap().as_nanos();
+            assert_eq!(u128::try_from(creation_time(&path).unwrap()).unwrap(), expected);
+        }
+        assert!(creation_time(&project.path().join("dangling")).is_err());
     }
 
     fn project() -> TempDir {

@@ -7,7 +7,10 @@
 use std::{
     fs::{self, DirBuilder, File, Permissions},
     io::{self, Read},
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink},
+    os::unix::fs::{
+        DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown,
+        symlink,
+    },
     path::{Component, Path, PathBuf},
 };
 
@@ -18,7 +21,7 @@ use nix::{
         stat::{UtimensatFlags, utimensat},
         time::TimeSpec,
     },
-    unistd::geteuid,
+    unistd::{geteuid, syncfs},
 };
 use tar::{Archive, EntryType};
 
@@ -33,6 +36,9 @@ use crate::{
 const STAGING: &str = ".weft-files";
 /// The name of a copy from another file system, until it is complete.
 const DRAFT: &str = ".weft-draft";
+/// The number of members that are written to disk one by one. For more, it is faster to write the
+/// whole file system, although that also waits for the data of all services.
+const MAX_SYNCED_MEMBERS: usize = 100;
 
 /// A file or link that has been unpacked.
 struct Member {
@@ -131,7 +137,8 @@ impl Member {
     }
 }
 
-/// Unpacks each member under its number.
+/// Unpacks each member under its number, and writes it to disk. A file that a power failure has left
+/// empty would otherwise look like the host's own edit.
 fn unpack(input: &mut dyn Read, staging: &Path) -> anyhow::Result<Vec<Member>> {
     let mut members = Vec::new();
     let mut archive = Archive::new(input);
@@ -142,28 +149,38 @@ fn unpack(input: &mut dyn Read, staging: &Path) -> anyhow::Result<Vec<Member>> {
         ensure!(is_inside && path.is_relative(), "{} is outside the project", path.display());
 
         let staged = staging.join(members.len().to_string());
-        let checksum = unpack_member(&mut member, &staged)
+        let checksum = unpack_member(&mut member, members.len(), &staged)
             .with_context(|| format!("cannot receive {}", path.display()))?;
         members.push(Member { path, staged, checksum });
     }
 
     // An archive that is cut off between two members looks complete, but the input then fails.
     io::copy(archive.into_inner(), &mut io::sink())?;
+
+    if members.len() > MAX_SYNCED_MEMBERS {
+        syncfs(File::open(staging)?).context("cannot write the files to disk")?;
+    }
     Ok(members)
 }
 
 /// Returns the checksum of a regular file.
 fn unpack_member(
     member: &mut tar::Entry<'_, impl Read>,
+    number: usize,
     path: &Path,
 ) -> anyhow::Result<Option<String>> {
     let mut checksum = None;
     match member.header().entry_type() {
         EntryType::Regular => {
             let mut content = Hashing::new(&mut *member);
-            let bytes = io::copy(&mut content, &mut File::create_new(path)?)?;
+            let mut file = File::create_new(path)?;
+            let bytes = io::copy(&mut content, &mut file)?;
             checksum = Some(content.checksum());
             ensure!(bytes == member.size(), "the archive is incomplete");
+
+            if number < MAX_SYNCED_MEMBERS {
+                file.sync_all()?;
+            }
         }
         EntryType::Symlink => symlink(member.link_name()?.context("the link is empty")?, path)?,
         kind => bail!("unexpected member of type {kind:?}"),
@@ -204,10 +221,13 @@ fn relocate(from: &Path, to: &Path) -> io::Result<()> {
     if_present(remove(&draft))?;
     copy(from, &draft)?;
     fs::rename(&draft, to)?;
+
+    // The two file systems have no common order, so a crash could otherwise lose both names.
+    File::open(to.with_file_name(""))?.sync_all()?;
     remove(from)
 }
 
-/// Copies a file, link or directory with its attributes.
+/// Copies a file, link or directory with its attributes. Fails if `to` exists.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let metadata = from.symlink_metadata()?;
     if metadata.is_dir() {
@@ -216,11 +236,14 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
             let name = child?.file_name();
             copy(&from.join(&name), &to.join(&name))?;
         }
+        File::open(to)?.sync_all()?;
     } else if metadata.is_symlink() {
         symlink(from.read_link()?, to)?;
     } else if metadata.is_file() {
-        fs::copy(from, to)?;
-        File::open(to)?.sync_all()?;
+        // `fs::copy` would write through a link, and set the mode while the copy is still root's.
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(to)?;
+        io::copy(&mut File::open(from)?, &mut file)?;
+        file.sync_all()?;
     } else {
         // A socket or pipe has no content to keep.
         return Ok(());
@@ -340,6 +363,20 @@ mod tests {
             tree.values().map(Entry::version).collect::<Vec<_>>()
         };
         assert_eq!(versions(&to), versions(&from));
+    }
+
+    #[test]
+    fn copy_writes_through_no_link() {
+        let scratch = tempfile::tempdir().unwrap();
+        let from = scratch.path().join("from");
+        fs::write(&from, "text").unwrap();
+        fs::hard_link(&from, scratch.path().join("hard")).unwrap();
+        symlink("from", scratch.path().join("symbolic")).unwrap();
+
+        for name in ["hard", "symbolic"] {
+            copy(&from, &scratch.path().join(name)).unwrap_err();
+            assert_eq!(fs::read_to_string(&from).unwrap(), "text");
+        }
     }
 
     fn request(root: &Path, steps: Vec<InstallStep>) -> InstallFiles {

@@ -24,7 +24,9 @@ use crate::protocol::data::{
 /// Returns the project's store for `path`: a directory that only root may enter, and to which the
 /// path can be renamed. Neither has to exist.
 pub(super) fn store_for(project: &str, path: &Path) -> anyhow::Result<PathBuf> {
-    Stores::read(project)?.store_for(path)
+    let store = Stores::read(project)?.store_for(path)?;
+    directories::refuse_linked_store(&store)?;
+    Ok(store)
 }
 
 impl Operation for ReadRecords {

@@ -32,26 +32,23 @@ pub(super) fn find(
 ) -> anyhow::Result<Inputs> {
     let directory = mirror::place(root, &workspace.directory);
     let inside = workspace.compose_inputs().map(dotted).collect();
-    let mut search = Search { workspace, root, inputs: Inputs { inside, ..Inputs::default() } };
-    let mut unread: Vec<_> = workspace.originals.iter().map(dotted).collect();
+    let mut search = Search {
+        workspace,
+        root,
+        inputs: Inputs { inside, ..Inputs::default() },
+        files: Vec::new(),
+    };
+    for name in &workspace.originals {
+        search.add_file(dotted(name), dotted(""));
+    }
 
-    while let Some(file) = unread.pop() {
-        let references = References::read(&directory.join(&file))
+    let mut read_count = 0;
+    while let Some(file) = search.files.get(read_count).cloned() {
+        let references = References::read(&directory.join(&file.path))
             .and_then(|references| references.interpolated(program, &directory))
-            .with_context(|| format!("cannot find the files that {} names", file.display()))?;
-
-        for name in &references.value_files {
-            let paths = search.locate(name, &file);
-            search.inputs.inside.extend(paths);
-        }
-        for name in &references.compose_files {
-            for path in search.locate(name, &file) {
-                if search.inputs.inside.insert(&path) {
-                    search.inputs.inside.insert(path.with_file_name(".env"));
-                    unread.push(path);
-                }
-            }
-        }
+            .with_context(|| format!("cannot find the files that {} names", file.path.display()))?;
+        search.follow(&references, &file);
+        read_count += 1;
     }
     Ok(search.inputs)
 }
@@ -60,40 +57,104 @@ struct Search<'a> {
     workspace: &'a Workspace,
     root: &'a Path,
     inputs: Inputs,
+    files: Vec<ComposeFile>,
+}
+
+#[derive(Clone, Eq, PartialEq)]
+struct ComposeFile {
+    path: PathBuf,
+    /// The directory to which the names in the file are relative.
+    base: PathBuf,
 }
 
 impl Search<'_> {
-    /// Returns the files in the project that `name` can mean, and notes if it leads nowhere. A name is
-    /// relative to the `file` that has it, or in an override to the project.
-    fn locate(&mut self, name: &str, file: &Path) -> Vec<PathBuf> {
-        let name = Path::new(name);
-        let name = name
-            .strip_prefix(self.root)
-            .map_or_else(|_| name.into(), |rest| Path::new("/").join(rest));
-        let candidates = [dotted(file.with_file_name("").join(&name)), dotted(name)];
+    fn follow(&mut self, references: &References, file: &ComposeFile) {
+        for name in &references.value_files {
+            let path = self.locate(name, file);
+            self.inputs.inside.extend(path);
+        }
+        for name in &references.extended_files {
+            if let Some(path) = self.locate(name, file) {
+                self.inputs.inside.insert(&path);
+                let base = dotted(path.with_file_name(""));
+                self.add_file(path, base);
+            }
+        }
+        for include in &references.includes {
+            self.follow_include(include, file);
+        }
+    }
 
-        let mut existing = Vec::new();
-        for candidate in &candidates {
-            let absolute = normalise(&self.workspace.directory.join(candidate));
-            if mirror::place(self.root, &absolute).is_file() {
-                existing.push(absolute);
+    /// An included project's directory is that of its first file by default. Compose reads the `.env`
+    /// there, unless the entry names other files.
+    fn follow_include(&mut self, include: &Include, file: &ComposeFile) {
+        let mut base = include.project_directory.first().and_then(|name| {
+            let directory = self.workspace.directory.join(&file.base).join(self.unmirrored(name));
+            self.workspace.inside(&normalise(&directory))
+        });
+
+        for name in &include.paths {
+            if let Some(path) = self.locate(name, file) {
+                let base = base.get_or_insert_with(|| dotted(path.with_file_name("")));
+                self.inputs.inside.insert(&path);
+                self.add_file(path, base.clone());
             }
         }
 
-        if existing.is_empty() {
-            self.inputs.absent.extend(candidates);
+        if include.env_files.is_empty() {
+            self.inputs.inside.extend(base.map(|base| base.join(".env")));
         }
-        existing.iter().filter_map(|path| self.workspace.inside(path)).collect()
+        for name in &include.env_files {
+            let path = self.locate(name, file);
+            self.inputs.inside.extend(path);
+        }
+    }
+
+    fn add_file(&mut self, path: PathBuf, base: PathBuf) {
+        let file = ComposeFile { path, base };
+        if !self.files.contains(&file) {
+            self.files.push(file);
+        }
+    }
+
+    /// Returns the file in the project that `name` means, and notes if it leads nowhere. If the file's
+    /// base lacks it, the file's own directory and the project's are tried too.
+    fn locate(&mut self, name: &str, file: &ComposeFile) -> Option<PathBuf> {
+        let name = self.unmirrored(name);
+        let candidates = [file.base.clone(), file.path.with_file_name(""), dotted("")]
+            .map(|directory| dotted(directory.join(&name)));
+
+        for candidate in &candidates {
+            let absolute = normalise(&self.workspace.directory.join(candidate));
+            if mirror::place(self.root, &absolute).is_file() {
+                return self.workspace.inside(&absolute);
+            }
+        }
+        self.inputs.absent.extend(candidates);
+        None
+    }
+
+    fn unmirrored(&self, name: &str) -> PathBuf {
+        let name = Path::new(name);
+        name.strip_prefix(self.root).map_or_else(|_| name.into(), |rest| Path::new("/").join(rest))
     }
 }
 
 /// The names of the files to which one Compose file refers.
 #[derive(Default)]
 struct References {
-    /// The included and extended files, which can refer to more.
-    compose_files: Vec<String>,
-    /// The files with variables or labels.
+    includes: Vec<Include>,
+    extended_files: Vec<String>,
+    /// The services' files with variables or labels.
     value_files: Vec<String>,
+}
+
+/// An entry of `include`.
+struct Include {
+    paths: Vec<String>,
+    /// Has at most one name.
+    project_directory: Vec<String>,
+    env_files: Vec<String>,
 }
 
 impl References {
@@ -102,7 +163,10 @@ impl References {
     }
 
     fn interpolated(mut self, program: &Program, directory: &Path) -> anyhow::Result<Self> {
-        for names in [&mut self.compose_files, &mut self.value_files] {
+        let included = self.includes.iter_mut().flat_map(|include| {
+            [&mut include.paths, &mut include.project_directory, &mut include.env_files]
+        });
+        for names in included.chain([&mut self.extended_files, &mut self.value_files]) {
             if names.iter().any(|name| name.contains('$')) {
                 // An included file can require a variable that only its own `.env` has.
                 let optional: Vec<_> = names.iter().map(|name| name.replace(":?", ":-")).collect();
@@ -123,14 +187,15 @@ impl References {
 
     fn add(&mut self, document: &Value) {
         for include in document["include"].as_sequence().into_iter().flatten() {
-            self.compose_files.extend(names(include));
-            self.value_files.extend(names(&include["env_file"]));
-            let directories = names(&include["project_directory"]);
-            self.value_files.extend(directories.iter().map(|name| format!("{name}/.env")));
+            self.includes.push(Include {
+                paths: names(include),
+                project_directory: names(&include["project_directory"]),
+                env_files: names(&include["env_file"]),
+            });
         }
 
         for (_, service) in document["services"].as_mapping().into_iter().flatten() {
-            self.compose_files.extend(names(&service["extends"]["file"]));
+            self.extended_files.extend(names(&service["extends"]["file"]));
             self.value_files.extend(names(&service["env_file"]));
             self.value_files.extend(names(&service["label_file"]));
         }
@@ -183,11 +248,47 @@ services:
 ";
         let references = References::parse(text).unwrap();
 
-        assert_eq!(references.compose_files, ["short.yaml", "sub/compose.yaml", "base.yaml"]);
-        assert_eq!(
-            references.value_files,
-            ["sub/own.env", "my web.env", "optional.env", "web.labels"]
-        );
+        assert_eq!(references.includes[0].paths, ["short.yaml"]);
+        assert_eq!(references.includes[1].paths, ["sub/compose.yaml"]);
+        assert_eq!(references.includes[1].env_files, ["sub/own.env"]);
+        assert_eq!(references.extended_files, ["base.yaml"]);
+        assert_eq!(references.value_files, ["my web.env", "optional.env", "web.labels"]);
+    }
+
+    #[test]
+    fn names_are_relative_to_their_own_project() {
+        let main = "
+include:
+- {path: parts/db.yaml, project_directory: db}
+- {path: [mail/compose.yaml, parts/mail.yaml], env_file: mail.env}
+services:
+  web: {extends: {file: web/base.yaml, service: web}}
+";
+        let part = "services: {any: {label_file: labels}}";
+        let directory = tempfile::tempdir().unwrap();
+        let files = "parts/db.yaml parts/mail.yaml mail/compose.yaml web/base.yaml mail.env \
+                     db/labels mail/labels web/labels db/.env";
+        let unread = "labels parts/labels parts/.env mail/.env web/.env";
+        for name in files.split(' ').chain(unread.split(' ')) {
+            let path = directory.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+        let workspace = Workspace { directory: directory.path().into(), ..Workspace::default() };
+        let mut search = Search {
+            workspace: &workspace,
+            root: Path::new("/"),
+            inputs: Inputs::default(),
+            files: Vec::new(),
+        };
+
+        let file = ComposeFile { path: dotted("compose.yaml"), base: dotted("") };
+        search.follow(&References::parse(main).unwrap(), &file);
+        for file in search.files.clone() {
+            search.follow(&References::parse(part).unwrap(), &file);
+        }
+
+        assert_eq!(search.inputs.inside, files.split(' ').map(dotted).collect());
     }
 
     #[test]
@@ -223,7 +324,7 @@ services:
 
         let references = References::read(file.path()).unwrap();
 
-        assert_eq!(references.compose_files, ["db.yaml"]);
+        assert_eq!(references.includes[0].paths, ["db.yaml"]);
         assert_eq!(references.value_files, ["web.env"]);
     }
 

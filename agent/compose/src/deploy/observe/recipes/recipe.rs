@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use weft_executor::{
     paths::{dotted, normalise},
     protocol::images::canonical_tag,
-    tree::{Entry, Tree, if_present},
+    tree::{Content, Entry, Tree, if_present},
 };
 use weft_model::CollectTree as _;
 
@@ -208,6 +208,7 @@ impl<'a> Draft<'a> {
             if let Some(content) = read_optional(&path)? {
                 let checksum = Sha256::digest(&content);
                 self.sources.update(checksum);
+                self.is_edited |= self.differs_from_received(&path, hex::encode(checksum));
                 self.recipe.outside_files.push(OutsideFile {
                     name,
                     path,
@@ -249,6 +250,16 @@ impl<'a> Draft<'a> {
         DirectoryCopy::of(observer).is_some_and(|copy| {
             observer.fleet.workspace.inside(path).is_none_or(|path| copy.lacks(&path))
         })
+    }
+
+    /// Returns whether a deployment has sent the file at `path`, and it now has another `checksum`.
+    fn differs_from_received(&self, path: &Path, checksum: String) -> bool {
+        let fleet = self.reader.observer.fleet;
+        let content = Content::File(checksum);
+
+        let inside = path.canonicalize().ok().and_then(|real| fleet.workspace.inside(&real));
+        let versions = inside.and_then(|inside| fleet.local().files.versions.get(&inside));
+        versions.is_some_and(|versions| !versions.iter().any(|version| content.is_in(version)))
     }
 
     /// In a copy of the directory, finds out whether the context is complete and unedited.

@@ -102,7 +102,10 @@ impl Planner<'_> {
         let mut update = comparison.plan();
 
         update.record.origin = self.origin_for(host);
-        update.record.is_selective |= !self.directory.is_copy || host.files.versions.is_empty();
+        // A copy that an earlier release has made passes its surplus on.
+        let passes_no_surplus = self.facts.fleet.local().files.is_selective;
+        update.record.is_selective |=
+            !self.directory.is_copy || (host.files.versions.is_empty() && passes_no_surplus);
         update.store.clone_from(&files.store);
 
         let inputs = &self.facts.views.of(host.id).inputs;

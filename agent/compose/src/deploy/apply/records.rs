@@ -1,5 +1,7 @@
 //! Records a deployment's start, its containers and its end on each host.
 
+use std::collections::BTreeMap;
+
 use anyhow::Context as _;
 use weft_model::CollectTree as _;
 
@@ -85,6 +87,11 @@ fn begin_on(deployment: &Deployment<'_>, host: &mut LiveHost<'_>) -> anyhow::Res
         requests: release.placement.requests.clone(),
         running: release.baseline.running.clone(),
         images: release.images.kept.clone(),
+        superseded: if host.id == fleet.here {
+            release.images.superseded.clone()
+        } else {
+            BTreeMap::new()
+        },
     });
 
     record.replaced.extend(release.interrupted_on(host));

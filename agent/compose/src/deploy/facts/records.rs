@@ -274,6 +274,10 @@ pub(crate) struct Pending {
     /// The fingerprint of the image that each service takes to a new host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) images: BTreeMap<String, String>,
+    /// For each tag, the fingerprints of the images that this host's image replaces on all replicas.
+    /// Only the deploying host has them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) superseded: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The content of `files.json`, which tracks the project files that deployments have installed.

@@ -43,6 +43,8 @@ pub(crate) struct Plan {
     pub(crate) notes: Vec<Note>,
     /// The fingerprint of the image that each service takes to a new host.
     pub(crate) kept: BTreeMap<String, String>,
+    /// For each tag, the fingerprints of the images that this host's image replaces on all replicas.
+    pub(crate) superseded: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// An image that gets a tag on some hosts.
@@ -140,7 +142,7 @@ pub(crate) enum Note {
 
 impl Plan {
     pub(crate) fn new(situation: &Situation) -> Result<Self, Refusal> {
-        let mut plan = Self::default();
+        let mut plan = Self { superseded: situation.superseded.clone(), ..Self::default() };
         let mut leaks = Leaks::default();
         for group in Group::all(situation) {
             travel::check_sources_stay(&group)?;

@@ -1,6 +1,6 @@
 //! Chooses the origins for the hosts that get no new build or pull.
 
-use weft_model::CollectTree as _;
+use std::collections::BTreeSet;
 
 use super::{
     BuildReason, Note, Origin, Plan, builds,
@@ -44,7 +44,7 @@ pub(crate) fn add_origins(
         let origin = obtain(group, &lacking)?;
         origins.extend(lacking.into_iter().map(|host| (host, origin.clone())));
     }
-    follow_local_tag(group, origins);
+    follow_local_tag(group, origins, plan);
     Ok(())
 }
 
@@ -127,34 +127,60 @@ fn obtain(group: &Group<'_>, hosts: &Nodes) -> Result<Origin, Refusal> {
     }
 }
 
-/// Brings an image that the operator has pulled or built on this host to the other replicas.
-/// Compose is about to replace this host's container with it, and they would otherwise differ.
-fn follow_local_tag(group: &Group<'_>, origins: &mut Origins) {
+/// Brings an image that the operator has pulled or built on this host to the other replicas, which
+/// would otherwise differ. Leaves a replica that already has a version of its own.
+///
+/// The signs of the operator's change vanish once this host's replica is updated. The plan therefore
+/// lists the superseded images, and a repeated command continues from that list.
+fn follow_local_tag(group: &Group<'_>, origins: &mut Origins, plan: &mut Plan) {
     let here = group.situation.here;
-    if group.build().is_some() || origins.contains_key(&here) {
-        return;
-    }
     let Some(tagged) = group.image_on(here) else { return };
-    let origin = Origin::Existing { host: here, image: tagged.clone() };
+    let keeps_tag = origins.get(&here).is_none_or(|origin| !group.moves_tag(here, origin));
 
-    for local in group.updated().filter(|demand| demand.host == here) {
-        let Some(container) = group.container(&local.service, here) else { continue };
-        if container.runs(tagged) {
-            continue;
+    let mut superseded = plan.superseded.remove(group.tag).unwrap_or_default();
+    match group.build() {
+        Some(build) if builds::is_rebuilt_here(group, build) => {
+            let records =
+                group.all_hosts().filter_map(|host| group.store(host).built.get(group.tag));
+            superseded.extend(records.map(|built| built.fingerprint.clone()));
         }
+        None if keeps_tag => superseded.extend(replaced_here(group)),
+        _ => {}
+    }
+    superseded.remove(&tagged.fingerprint);
 
-        // Leave a replica that already has a version of its own.
-        let replicas = group
-            .updated()
-            .filter(|other| other.service == local.service && group.fits(here, other));
-        let followers: Nodes = replicas
-            .map(|replica| replica.host)
-            .filter(|host| {
-                container.image.as_ref().is_none_or(|old| group.store(*host).has(group.tag, old))
-            })
-            .collect_tree();
-        for host in followers {
-            origins.entry(host).or_insert_with(|| origin.clone());
+    if keeps_tag && group.build().is_none_or(|build| builds::is_current(group, build, here)) {
+        let origin = Origin::Existing { host: here, image: tagged.clone() };
+        for replica in group.updated().filter(|demand| has_replica_here(group, demand)) {
+            let image = group.image_on(replica.host);
+            if image.is_some_and(|image| superseded.contains(&image.fingerprint)) {
+                origins.entry(replica.host).or_insert_with(|| origin.clone());
+            }
         }
     }
+
+    if !superseded.is_empty() {
+        plan.superseded.insert(group.tag.into(), superseded);
+    }
+}
+
+/// Returns the fingerprints of the images that this host's containers run before their update. If
+/// Docker no longer has such an image, it may be that of any replica.
+fn replaced_here(group: &Group<'_>) -> BTreeSet<String> {
+    let here = group.situation.here;
+
+    let mut fingerprints = BTreeSet::new();
+    for replica in group.updated().filter(|demand| has_replica_here(group, demand)) {
+        let Some(container) = group.container(&replica.service, here) else { continue };
+        let image = container.image.as_ref().or_else(|| group.image_on(replica.host));
+        fingerprints.extend(image.map(|image| image.fingerprint.clone()));
+    }
+    fingerprints
+}
+
+/// Returns whether this host also runs the service of `demand`, with an image that suits both.
+fn has_replica_here(group: &Group<'_>, demand: &Demand) -> bool {
+    let here = group.situation.here;
+    group.fits(here, demand)
+        && group.updated().any(|local| local.host == here && local.service == demand.service)
 }

@@ -6,7 +6,7 @@
 use weft_model::NodeId;
 
 use super::{
-    Plan, Supply, published,
+    Job, Plan, Supply, published,
     situation::{BaseBuild, Situation},
 };
 use crate::deploy::facts::records::Built;
@@ -36,23 +36,20 @@ pub(super) fn arrange(plan: &mut Plan, situation: &Situation) {
         let supply = &mut later[0];
         let bases = bases_of(supply);
         if let Some(job) = &mut supply.job {
-            job.bases =
-                bases.iter().map(|base| origin(base, job.host, earlier, situation)).collect();
+            job.bases = bases.iter().map(|base| origin(base, job, earlier, situation)).collect();
         }
     }
 }
 
-fn origin(
-    base: &BaseBuild,
-    builder: NodeId,
-    earlier: &[Supply],
-    situation: &Situation,
-) -> BaseOrigin {
+fn origin(base: &BaseBuild, job: &Job, earlier: &[Supply], situation: &Situation) -> BaseOrigin {
     let Some(identity) = &base.identity else { return BaseOrigin::Tag };
+    let builder = job.host;
     let store = &situation.hosts[&builder];
     let is_usable = |built: &Built| {
         let is_current = built.settings == identity.settings && built.sources == identity.sources;
-        built.is_pulled || (is_current && !built.is_assumed)
+        // A base can have data that its context no longer has, and the new image would inherit it.
+        let adds_data = built.has_data && !job.record.has_data;
+        built.is_pulled || (is_current && !built.is_assumed && !adds_data)
     };
 
     let supplies = earlier.iter().filter(|supply| supply.tag == base.tag);

@@ -188,7 +188,7 @@ fn reason_to_build(group: &Group<'_>, build: &Build) -> Option<BuildReason> {
 
 /// Returns whether the operator has built the image on this host, where its service runs. The other
 /// hosts' images are then older, although their records are current.
-fn is_rebuilt_here(group: &Group<'_>, build: &Build) -> bool {
+pub(crate) fn is_rebuilt_here(group: &Group<'_>, build: &Build) -> bool {
     let here = group.situation.here;
     let store = group.store(here);
     let has_moved_tag = group.image_on(here).is_some()

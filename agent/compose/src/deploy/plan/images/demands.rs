@@ -62,6 +62,7 @@ impl Demands<'_> {
             self.recipes.on(fleet.here).map(|(tag, recipe)| (tag.clone(), recipe.identity.clone()));
         let before =
             self.placement.before.iter().map(|(service, hosts)| ((*service).into(), hosts.clone()));
+        let pending = fleet.local().deployment.pending.clone().unwrap_or_default();
         Ok(Situation {
             project: fleet.workspace.project.clone(),
             here: fleet.here,
@@ -70,7 +71,8 @@ impl Demands<'_> {
             before: before.collect_tree(),
             after: self.placement.record.services.clone(),
             local_builds: local_builds.collect_tree(),
-            remembered: fleet.local().deployment.pending.clone().unwrap_or_default().images,
+            remembered: pending.images,
+            superseded: pending.superseded,
             leaving: self.leaving(),
             pulls_all: self.pulls_all,
             now: self.now,

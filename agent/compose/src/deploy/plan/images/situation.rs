@@ -1,7 +1,7 @@
 //! The input of the [image plan](super): the images that services need, and those that the
 //! hosts have. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_executor::{paths::Paths, protocol::images::Image};
 use weft_model::NodeId;
@@ -23,6 +23,8 @@ pub(crate) struct Situation {
     pub(crate) local_builds: BTreeMap<String, Identity>,
     /// The fingerprint of the image that each moving service ran before an interrupted deployment.
     pub(crate) remembered: BTreeMap<String, String>,
+    /// The [superseded images](super::Plan::superseded) of an unfinished deployment.
+    pub(crate) superseded: BTreeMap<String, BTreeSet<String>>,
     /// The absolute paths whose data moves away from this host.
     pub(crate) leaving: Paths,
     /// Whether the command has `--pull`.

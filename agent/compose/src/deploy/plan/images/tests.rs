@@ -223,6 +223,38 @@ fn manual_build_on_this_host_is_not_undone() {
 }
 
 #[test]
+fn repeated_command_brings_the_operators_image_to_the_other_replicas() {
+    for new_site in [Site::pulled, || Site::built("sources")] {
+        let site = new_site().runs("web", 1, "v1").runs("web", 2, "v1").runs("web", 3, "v1");
+        let first = site.tags(1, "v2").places("web", [1, 2, 3]).plan();
+
+        // The command has stopped after h2.
+        let site = new_site().runs("web", 1, "v2").runs("web", 2, "v2").runs("web", 3, "v1");
+        let mut site = site.places("web", [1, 2, 3]);
+        assert!(site.plan().supplies.is_empty());
+        site.0.superseded = first.superseded;
+        let repeated = site.plan();
+
+        assert_eq!(supplies(&repeated), ["v2 from h1 to h3"]);
+        assert_eq!(repeated.changes, [((id(3), "web".into()), Change::Certain)].into());
+        assert_eq!(repeated.superseded, site.0.superseded);
+        assert!(repeated.notes.is_empty());
+    }
+}
+
+#[test]
+fn operator_can_return_to_a_superseded_image() {
+    let site = Site::pulled().runs("web", 1, "v2").runs("web", 2, "v2").runs("web", 3, "own");
+    let mut site = site.tags(1, "v1").places("web", [1, 2, 3]);
+    site.0.superseded.insert(TAG.into(), ["v1".into()].into());
+
+    let plan = site.plan();
+
+    assert_eq!(supplies(&plan), ["v1 from h1 to h2"]);
+    assert_eq!(plan.superseded[TAG], ["v2".into()].into());
+}
+
+#[test]
 fn unrecorded_image_is_built_once_unless_its_service_has_data() {
     let unrecorded = |service, host| {
         let mut site = Site::built("sources").runs(service, 1, "v1");
@@ -370,6 +402,15 @@ fn image_may_take_only_its_own_services_secret() {
 }
 
 #[test]
+fn secret_does_not_pass_between_other_hosts_either() {
+    let secret = Exposure::Secret { ignore: ignore_line(), users: ["db".into()].into() };
+    let site = || Site::built("sources").runs("db", 2, "v1").places("db", [2]).places("web", [3]);
+
+    assert!(matches!(site().exposing(&secret).refusal(), Refusal::Exposed { .. }));
+    assert_eq!(supplies(&site().exposing(&data()).plan()), ["v1 from h2 to h3"]);
+}
+
+#[test]
 fn operators_build_is_repeated_if_it_is_older_than_the_ignore_file() {
     let site = Site::built("sources").runs("db", 1, "v1").unrecorded(1, Provenance::Local);
     let mut site = site.places("db", [2]).with_build(|build| build.ignored_since = 1);
@@ -416,6 +457,9 @@ fn build_starts_from_the_current_base() {
 
     assert_eq!(origins(base_on(1), "old"), [BaseOrigin::Tag]);
     assert_eq!(origins(base_on(1), "edited"), [BaseOrigin::Build]);
+    let mut with_data = base_on(1);
+    with_data.store(1).built.get_mut(TAG).unwrap().has_data = true;
+    assert_eq!(origins(with_data, "old"), [BaseOrigin::Build]);
     assert_eq!(origins(base_on(2), "old"), [BaseOrigin::Build]);
     assert_eq!(
         origins(base_on(2).places("web", [2]).edited(), "edited"),
@@ -459,6 +503,7 @@ impl Site {
             after: BTreeMap::new(),
             local_builds: BTreeMap::new(),
             remembered: BTreeMap::new(),
+            superseded: BTreeMap::new(),
             leaving: Paths::default(),
             pulls_all: false,
             now: 0,

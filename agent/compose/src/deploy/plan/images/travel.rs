@@ -27,7 +27,10 @@ impl Leaks {
 
         let exposures = group.exposures(build);
         let leaves_here = if source == here { is_sent } else { is_build };
-        if leaves_here && !exposures.is_empty() {
+        // Another host's image is older than the data here, but a secret is one of its sources.
+        let has_secret =
+            exposures.iter().any(|exposure| matches!(exposure, Exposure::Secret { .. }));
+        if (leaves_here && !exposures.is_empty()) || (is_sent && has_secret) {
             self.services.extend(supply.services.iter().cloned());
             self.exposures.extend(exposures.into_iter().cloned());
         } else if is_sent && supply.record.as_ref().is_some_and(|built| built.has_data) {

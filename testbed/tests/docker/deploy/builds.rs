@@ -54,6 +54,7 @@ secrets: {{key: {{file: app/db.key}}}}"
     site.deploy("")?.ok()?;
     assert_eq!(report(2)?, "2\nDockerfile\nmain");
 
+    site.sh(1, "docker stop shop-db-1")?;
     site.deploy("--place web=h2")?.refused(1, &["./app", "sources", ":ro"])?;
     site.lab.finish();
     Ok(())

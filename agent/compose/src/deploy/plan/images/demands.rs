@@ -83,9 +83,7 @@ impl Demands<'_> {
     fn demands(&self, name: &str, host: NodeId) -> Result<Vec<Demand>, Refusal> {
         let project = &self.views.of(host).project;
         let service = &project.services[name];
-        if let Some(tag) = mounted_images(project, name).find(|source| !source.contains('@')) {
-            return Err(Refusal::MountedTag { service: name.into(), tag: tag.into() });
-        }
+        check_mounted_images(project, name)?;
 
         let own_tag = canonical_tag(&project.image_of(name));
         let demands = tags_of(project, name).into_iter().map(|tag| {
@@ -196,6 +194,15 @@ pub(crate) fn tags_of(project: &Project, name: &str) -> BTreeSet<String> {
     references.chain([own.as_str()]).map(canonical_tag).collect_tree()
 }
 
+/// Fails if a service mounts an image by its tag. Compose would replace the container whenever that
+/// tag moves, and no dry run could predict it.
+fn check_mounted_images(project: &Project, name: &str) -> Result<(), Refusal> {
+    match mounted_images(project, name).find(|source| !source.contains('@')) {
+        Some(tag) => Err(Refusal::MountedTag { service: name.into(), tag: tag.into() }),
+        None => Ok(()),
+    }
+}
+
 fn mounted_images<'a>(project: &'a Project, name: &str) -> impl Iterator<Item = &'a str> {
     let mounts = project.services[name].volumes.iter();
     mounts.filter(|mount| mount.kind == "image").map(|mount| mount.source.as_str())
@@ -213,4 +220,26 @@ fn may_have_data(container: &Container) -> bool {
         };
         bind.is_volume() || (bind.is_bind() && !stays_on_host(&bind))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixture::project;
+
+    #[test]
+    fn hooks_and_mounts_need_images_and_a_mount_needs_a_digest() {
+        let mount = |source: &str| json!([{"type": "image", "source": source, "target": "/a"}]);
+        let project = project(json!({
+            "db": {"image": "db", "pre_start": [{"image": "tools"}, {}], "volumes": mount("a@sha256:00")},
+            "web": {"image": "web", "volumes": mount("assets:1")},
+        }));
+
+        let tags: Vec<_> = tags_of(&project, "db").into_iter().collect();
+        assert_eq!(tags, ["a@sha256:00", "db:latest", "tools:latest"]);
+        assert_eq!(check_mounted_images(&project, "db"), Ok(()));
+        assert!(matches!(check_mounted_images(&project, "web"), Err(Refusal::MountedTag { .. })));
+    }
 }

@@ -47,18 +47,20 @@ impl<'a> Placement<'a> {
         leaders
     }
 
-    /// Prefers a leader with which the service can stay, and then one that the operator moves away
-    /// from the service's hosts. Only a service without data of its own can follow any other.
+    /// Prefers a leader that stays on the service's hosts, and then one that the operator moves away
+    /// from them. A service with data of its own follows no other leader to another host.
     fn choose_leader(&self, name: &str) -> Option<&'a str> {
-        let leaders = self.leaders(name);
+        let mut leaders = self.leaders(name);
         let Some(hosts) = self.present_hosts(name) else { return leaders.first().copied() };
 
-        let staying = leaders.iter().find(|leader| self.record.services[**leader] == hosts);
-        let leaving = leaders
-            .iter()
-            .find(|leader| self.is_named(leader) && self.before.get(**leader) == Some(&hosts));
-        let fallback = leaders.first().filter(|_| self.own_sources(name).is_empty());
-        staying.or(leaving).or(fallback).copied()
+        let was_there = |leader: &str| self.before.get(leader) == Some(&hosts);
+        let will_be_there = |leader: &str| self.record.services[leader] == hosts;
+        if !self.own_sources(name).is_empty() {
+            leaders.retain(|leader| {
+                will_be_there(leader) || (was_there(leader) && self.is_named(leader))
+            });
+        }
+        leaders.into_iter().min_by_key(|leader| (!was_there(leader), !will_be_there(leader)))
     }
 
     fn follow(&mut self, name: &'a str, leader: &str) {

@@ -74,6 +74,11 @@ test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and 
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd \
 	$(SUITE) 'ignored($@)'
 
+record-facts: deps engine-deps application-deps current-programs lab-build ## Record the deployments from which cargo test plans
+	@deploy/deps.sh ssh
+	WEFT_PROGRAMS=$(PROGRAMS) WEFT_RECORDINGS=$(CURDIR)/agent/compose/src/deploy/plan/tests/recordings \
+	$(SUITE) 'ignored(test-deploy) & test(facts_of_deployments)'
+
 RELEASE_SUITES += test-deploy
 test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-stores.md docs/guides/fixed-source-address.md
 test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and a sample of interruptions; SEED=... repeats a run
@@ -260,4 +265,4 @@ list-suites:
 	@printf '%s\n' $(foreach name,$(RELEASE_SUITES),$(call declaration,release,$(name)))
 	@printf '%s\n' $(foreach name,$(NIGHTLY_SUITES),$(call declaration,nightly,$(name)))
 
-.PHONY: $(RELEASE_SUITES) $(NIGHTLY_SUITES) test-newest-nft test-oldest-nft record-release fuzz-coverage list-suites
+.PHONY: $(RELEASE_SUITES) $(NIGHTLY_SUITES) test-newest-nft test-oldest-nft record-release record-facts fuzz-coverage list-suites

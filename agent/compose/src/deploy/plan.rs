@@ -27,3 +27,5 @@ pub(super) mod baseline;
 pub(super) mod backends;
 pub(super) mod health;
 pub(super) mod size;
+#[cfg(test)]
+mod tests;

@@ -171,7 +171,7 @@ volumes: {{data: }}"
 
     let unchanged = site.deploy("")?;
     let progress = unchanged.stderr.lines().filter(|line| !line.starts_with("planning: "));
-let lines = unchanged.stdout.lines().count() + progress.count();
+    let lines = unchanged.stdout.lines().count() + progress.count();
     ensure!(unchanged.code == 0 && lines <= 3, "{unchanged}");
     site.lab.finish();
     Ok(())

@@ -1,0 +1,156 @@
+//! Every reason for which a deployment needs the operator's consent.
+
+use serde_json::json;
+
+use super::recording::{REMOVED, Recording, bind, publishing};
+
+#[test]
+fn move_of_data() {
+    assert_eq!(Recording::moved().plan().unwrap().consent, Some("move data"));
+}
+
+#[test]
+fn lost_image_of_a_database() {
+    let planned = Recording::unchanged()
+        .edit("/fleet/hosts/@h1/containers/0/Image", json!("sha256:deleted"))
+        .place("db=h1,h2")
+        .service("db", json!({"volumes": {"1": REMOVED}, "labels": {"weft.replicated": "true"}}))
+        .plan()
+        .unwrap();
+
+    assert_eq!(planned.consent, Some("give a service with data another image"), "{}", planned.text);
+}
+
+#[test]
+fn second_host_for_data() {
+    Recording::unchanged()
+        .service("db", json!({"volumes": {"1": REMOVED}}))
+        .place("db=h1,h2")
+        .risks(
+            "db will have separate data on each of h1 and h2, and its clients reach any of them. \
+             Name one host, or label the service `weft.replicated: \"true\"` if that is intended.",
+        );
+}
+
+#[test]
+fn removed_mount() {
+    Recording::unchanged().service("db", json!({"volumes": {"0": REMOVED}})).risks(
+        "db will start without its data in the volume shop_data on h1. The data stays there. To \
+         keep using it, mount it at /data again, or copy it to the new place first.",
+    );
+}
+
+#[test]
+fn renamed_service_with_an_anonymous_volume() {
+    Recording::unchanged()
+        .with_anonymous_volume()
+        .service("web", json!({"depends_on": REMOVED}))
+        .project(json!({"services": {"db": REMOVED}}))
+        .new_service("store", json!({}))
+        .risks(
+            "store will start empty on h1, and no service will use the data in the volume \
+             aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa. The data stays \
+             there. If it belongs to store, mount it.",
+        );
+}
+
+#[test]
+fn volume_that_the_image_no_longer_declares() {
+    let replaced =
+        json!([{"services": ["db"], "result": {"Events": " Container shop-db-1 Recreate"}}]);
+    let planned = Recording::unchanged()
+        .with_anonymous_volume()
+        .edit("/fleet/hosts/@h1/readings/dry_runs", replaced)
+        .risks(
+            "db will start without its data in /old on h1, because neither the service nor the \
+             image weft-test declares that exact path.",
+        );
+
+    let path = format!("/var/lib/docker/volumes/{}/_data", "a".repeat(64));
+    let remedy =
+        format!("The data stays in {path}. To keep using it, add `- /old` to the volumes of db.");
+    assert!(planned.text.contains(&remedy), "{}", planned.text);
+}
+
+#[test]
+fn path_that_the_new_host_lacks() {
+    let mut mount = bind("/srv/media", "/media");
+    mount["read_only"] = true.into();
+
+    Recording::first()
+        .service("web", json!({"volumes": {"+": mount}}))
+        .path("h1", "/srv/media", "Filled")
+        .path("h2", "/srv/media", "Missing")
+        .risks(
+            "web mounts /srv/media, which h1 has, but h2 lacks. weft does not copy that path, so \
+             provide it there first.",
+        );
+}
+
+#[test]
+fn neighbour_on_a_bridge() {
+    let on_bridge = json!({"NetworkSettings": {"Networks": {"shop_default": REMOVED, "lan": {}}}});
+    Recording::unchanged()
+        .project(json!({"networks": {"lan": {"name": "lan", "external": true}}}))
+        .service("web", json!({"networks": {"lan": null}}))
+        .member("h2", json!({"part": {"networks": {"lan": "bridge"}}}))
+        .container("h2", "blog/cache", on_bridge)
+        .place("web=h1")
+        .risks(
+            "web will lose its connection to blog-cache-1 on h2, because the bridge network lan \
+             does not span hosts. Keep web on h2, or move them all to a weft network.",
+        );
+}
+
+#[test]
+fn proxy_that_reads_dockers_socket() {
+    let socket =
+        json!({"Type": "bind", "Source": "/run/docker.sock", "Destination": "/s", "RW": false});
+    Recording::unchanged()
+        .service("web", json!({"labels": {"traefik.enable": "true"}}))
+        .container("h2", "edge/proxy", json!({"Mounts": [socket]}))
+        .place("web=h1")
+        .risks(
+            "edge-proxy-1 reads Docker's socket, so it will no longer find web on another host. \
+             If it is your proxy, keep them together, or give it weft's Docker API: see `weft \
+             network update --docker-api`.",
+        );
+}
+
+#[test]
+fn network_that_cannot_reach_the_new_host() {
+    let advice = json!({
+        "severity": "problem", "id": "unsupported", "services": ["db", "web"],
+        "problem": "network shop_default cannot use a relay", "remedy": "encrypt it",
+    });
+    Recording::first()
+        .edit("/review/findings", json!([{"advice": advice, "relevance": "Disconnected"}]))
+        .risks("problem: network shop_default cannot use a relay");
+}
+
+#[test]
+fn firewall_rule_for_the_bridge() {
+    Recording::first()
+        .service("db", publishing(""))
+        .host("h1", json!({"readings": {"bridge_rules": {"shop_default": "DOCKER-USER"}}}))
+        .risks(
+            "A firewall rule on h1 drops traffic by the subnet or interface of the bridge \
+             shop_default (DOCKER-USER). It will miss the weft network, so the project's ports \
+             may open. Make the rule match the port instead, as with `-m conntrack \
+             --ctorigdstport PORT`, or bind the ports to 127.0.0.1.",
+        );
+}
+
+#[test]
+fn ipv6_visitors() {
+    Recording::first()
+        .service("db", publishing(""))
+        .host("h1", json!({"readings": {"bridge_rules": {"shop_default": null}}}))
+        .host("h1", json!({"system": {"addresses": ["2001:db8::1"]}}))
+        .risks(
+            "h1 has a public IPv6 address, but on a weft network without IPv6, the ports of db \
+             will refuse IPv6 visitors. Set `enable_ipv6: true` on the network, or create an \
+             external one with --ipv6, and let the server listen on IPv6. If you serve only IPv4, \
+             bind the ports to 0.0.0.0.",
+        );
+}

@@ -1,0 +1,149 @@
+//! The whole plans of the recorded deployments, and of some variants.
+
+use serde_json::json;
+
+use super::recording::{REMOVED, Recording, UPLOADS, bind};
+
+#[test]
+fn first_placement_leaves_the_bridge() {
+    let planned = Recording::first().plan().unwrap();
+
+    assert_eq!(planned.text,
+        "\
+HOST   SERVICES
+h1     db, web
+h2     web
+
+CHANGES
+web will start on h2.
+The image of web will be built on h1 and sent to h2, because no deployment has recorded its sources.
+h2 will get 1 kB of files in /var/lib/shop.
+h2 will get a placeholder for shop_data, so that no service starts there without that data.
+The bridge shop_default will become a weft network.
+Network shop_default is not encrypted.
+
+INTERRUPTIONS
+The project will restart on h1, to leave its bridge network.
+
+RISKS
+note: containers get addresses from 10.32.0.0/12 if that range is free, and a host sees its containers in 10.119.0.0/16
+  → if firewall rules or application settings trust only 172.16.0.0/12, add the new addresses
+
+");
+    assert_eq!(planned.tasks, ["h1 db: Rerun", "h1 web: Rerun", "h2 web: Start"]);
+    assert_eq!(planned.consent, None);
+}
+
+#[test]
+fn unchanged_project_does_nothing() {
+    let planned = Recording::unchanged().plan().unwrap();
+
+    assert_eq!(planned.text, "Every host is up to date.\n");
+    assert_eq!(planned.tasks, [""; 0]);
+    assert_eq!(planned.consent, None);
+}
+
+#[test]
+fn edit_replaces_only_its_service() {
+    let planned = Recording::edited().plan().unwrap();
+
+    assert_eq!(
+        planned.text,
+        "\
+HOST   SERVICES
+h1     db, web
+h2     web
+
+CHANGES
+web will restart on h1 and h2, because of the changes to ./web.conf.
+The image of web will be built on h1 and sent to h2, because its sources have changed.
+h2 will get 1 kB of files in /var/lib/shop.
+
+"
+    );
+    assert_eq!(planned.tasks, ["h1 web: Recreate", "h2 web: Recreate"]);
+    assert_eq!(planned.consent, None);
+}
+
+#[test]
+fn move_stops_only_the_service_with_the_data() {
+    let planned = Recording::moved().plan().unwrap();
+
+    assert_eq!(planned.text,
+        "\
+HOST   SERVICES
+h1     web
+h2     db, web
+
+CHANGES
+db will move from h1 to h2.
+The old copy of shop_data on h1 will be kept in /var/lib/docker/.weft-deploy/shop.
+The old copy of ./uploads on h1 will be kept in /var/lib/weft-deploy/shop/copies.
+Network shop_default is not encrypted.
+
+INTERRUPTIONS
+db will stop while shop_data (9 kB) and ./uploads (9 kB) are copied from h1 to h2.
+
+RISKS
+If a backup job or a script on h1 uses the data that leaves, move it yourself.
+db gets another address. If web cannot look it up again, as with nginx, run `weft compose restart web` afterwards, or add `restart: true` to that dependency.
+
+");
+    assert_eq!(planned.tasks, ["h1 db: Remove", "h2 db: Start"]);
+}
+
+#[test]
+fn missing_override_is_named_with_its_holders() {
+    let planned = Recording::unchanged()
+        .edit("/source/earlier/record", json!(null))
+        .host("h1", json!({"override_file": null}))
+        .plan()
+        .unwrap();
+
+    let line = "compose.override.yaml is missing from this directory, but is on h2.";
+    assert!(planned.text.contains(line), "{}", planned.text);
+}
+
+#[test]
+fn label_is_not_advised_to_a_service_that_has_it() {
+    let plan = |labels| {
+        let port = json!({"published": "80", "target": 80, "protocol": "tcp"});
+        let web = json!({"ports": [port], "labels": labels});
+        Recording::edited().service("web", web).plan().unwrap().text
+    };
+
+    assert!(plan(json!({})).contains("use the label weft.publish"));
+    assert!(!plan(json!({"weft.publish": "443"})).contains("weft.publish"));
+}
+
+#[test]
+fn dormant_tool_changes_no_move() {
+    let volume = json!({"type": "volume", "source": "data", "target": "/data"});
+    let mounts = [bind("/var/lib/shop", "/app"), bind(UPLOADS, "/uploads"), volume];
+    let tool = json!({"image": "tool", "profiles": ["tools"], "volumes": mounts});
+
+    let planned = Recording::moved()
+        .service("tool", tool)
+        .edit("/source/state/disabled", json!(["tool"]))
+        .placed(json!({"tool": ["@h1"]}))
+        .plan()
+        .unwrap();
+
+    assert!(planned.text.contains("db, tool, web"), "{}", planned.text);
+    assert_eq!(planned.tasks, Recording::moved().plan().unwrap().tasks);
+}
+
+#[test]
+fn dormant_services_lost_data_blocks_nothing() {
+    let tool = json!({"image": "tool", "profiles": ["tools"], "volumes": [bind(UPLOADS, "/data")]});
+    let with_lost_data = || {
+        Recording::unchanged()
+            .service("db", json!({"volumes": {"1": REMOVED}}))
+            .service("tool", tool.clone())
+            .placed(json!({"tool": ["@h1"]}))
+            .path("h1", UPLOADS, "Missing")
+    };
+
+    with_lost_data().refuses("./uploads of tool is missing from its host");
+    with_lost_data().edit("/source/state/disabled", json!(["tool"])).plan().unwrap();
+}

@@ -105,14 +105,12 @@ impl Git {
         entry.map(|entry| self.repositories[self.top_of(file)].checksum(entry)).transpose()
     }
 
-    /// Returns the existing paths that Git ignores. A directory stands for everything in it.
-    pub(crate) fn ignored(&self) -> anyhow::Result<Paths> {
-        self.others(&["--ignored", "--directory"])
-    }
-
     /// Returns the files at or below `path` that Git neither tracks nor ignores.
     pub(crate) fn untracked(&self, path: &Path) -> anyhow::Result<Paths> {
-        let mut files = self.others(&[])?;
+        let mut files = Paths::default();
+        for (top, repository) in &self.repositories {
+            files.extend(below(top, &repository.untracked()?));
+        }
         files.retain(|file| file.starts_with(path));
         Ok(files)
     }
@@ -166,14 +164,6 @@ impl Git {
         let mut above = path.ancestors().skip(1);
         let innermost = above.find_map(|ancestor| self.repositories.get_key_value(ancestor));
         innermost.map_or_else(|| Path::new("."), |(top, _)| top)
-    }
-
-    fn others(&self, options: &[&str]) -> anyhow::Result<Paths> {
-        let mut paths = Paths::default();
-        for (top, repository) in &self.repositories {
-            paths.extend(below(top, &repository.others(options)?));
-        }
-        Ok(paths)
     }
 }
 

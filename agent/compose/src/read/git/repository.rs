@@ -95,11 +95,9 @@ impl Repository {
         Ok(checksum)
     }
 
-    /// Lists the untracked files that `options` of `ls-files` select.
-    pub(super) fn others(&self, options: &[&str]) -> anyhow::Result<Paths> {
-        let mut git = self.git(&["ls-files", "-z", "--others", "--exclude-standard"]);
-        git.args(options);
-        self.paths(git, b"")
+    /// Lists the files that Git neither tracks nor ignores.
+    pub(super) fn untracked(&self) -> anyhow::Result<Paths> {
+        self.paths(self.git(&["ls-files", "-z", "--others", "--exclude-standard"]), b"")
     }
 
     /// Returns those of `paths` that Git would ignore. None may be below a link or a submodule.

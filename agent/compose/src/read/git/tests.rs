@@ -54,12 +54,11 @@ fn no_flag_hides_an_edit() {
 #[test]
 #[ignore = "needs Git: run `make test`"]
 fn submodule_has_its_own_ignore_rules() {
-    let checkout = checkout(r#"touch theme/new "$(printf 'caf\351.log')"; ln -s theme current"#);
+    let checkout = checkout(r#"touch "$(printf 'theme/caf\351')"; ln -s theme current"#);
     let git = open(&checkout);
 
-    let latin1 = dotted(OsStr::from_bytes(b"caf\xe9.log"));
-    assert_eq!(git.ignored().unwrap(), Paths::from_iter([latin1, dotted("theme/key")]));
-    assert_eq!(git.untracked(&dotted("theme")).unwrap(), Paths::from_iter(["./theme/new"]));
+    let latin1 = dotted(OsStr::from_bytes(b"theme/caf\xe9"));
+    assert_eq!(git.untracked(&dotted("theme")).unwrap(), Paths::from_iter([latin1]));
 
     let ignored = Paths::from_iter(["./a.log", "./current/page", "./theme/old/key"]);
     let mut paths = ignored.clone();

@@ -99,6 +99,7 @@ fn copy(update: &mut Update, host: &mut LiveHost<'_>, deployment: &str) -> anyho
     // Record the old and the new version of each file first. If the copy is interrupted, the host may
     // have either, and neither must look like an edit.
     let mut both_versions = host.files.clone();
+    both_versions.restrict_as(&update.record);
     for (path, entry) in update.copied.iter().chain(&update.adjusted) {
         both_versions.versions.entry(path.clone()).or_default().insert(entry.version());
     }

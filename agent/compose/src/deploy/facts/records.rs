@@ -333,6 +333,14 @@ impl FilesRecord {
         }
     }
 
+    /// Adds the restricted paths of `next`. A copy passes on every recorded file that is not
+    /// restricted, so this must precede the recording of a new secret.
+    pub(crate) fn restrict_as(&mut self, next: &Self) {
+        if let (Some(origin), Some(next)) = (&mut self.origin, &next.origin) {
+            origin.restricted.extend(&next.restricted);
+        }
+    }
+
     pub(crate) fn forget(&mut self, path: &Path) {
         self.versions.remove(path);
         self.owners.remove(path);

@@ -101,7 +101,7 @@ impl Planner<'_> {
         let comparison = self.compare(host, files);
         let mut update = comparison.plan();
 
-        update.record.origin = self.origin_for(host);
+        update.record.origin = self.origin_for(host, &update.left);
         // A copy that an earlier release has made passes its surplus on.
         let passes_no_surplus = self.facts.fleet.local().files.is_selective;
         update.record.is_selective |=
@@ -212,8 +212,9 @@ impl Planner<'_> {
         self.facts.fleet.local().files.origin.as_ref().filter(|_| self.directory.is_copy)
     }
 
-    /// Returns what a deployment from the host's copy must know about this directory.
-    fn origin_for(&self, host: &Host) -> Option<Origin> {
+    /// Returns what a deployment from the host's copy must know about this directory. `left` has
+    /// the deleted files that stay there, which the copy must not pass on.
+    fn origin_for(&self, host: &Host, left: &Paths) -> Option<Origin> {
         let fleet = &self.facts.fleet;
         let mut origin = match self.origin() {
             Some(origin) if origin.node == host.id => return None,
@@ -223,6 +224,7 @@ impl Planner<'_> {
 
         origin.tracked = tracked_writable(self.facts);
         origin.restricted = self.selection.restricted(self.directory);
+        origin.restricted.extend(left);
         origin.needed = self.selection.needed[&host.id].clone();
         for (_, recipe) in self.facts.recipes.on(fleet.here) {
             origin.sources.insert(recipe.service.clone(), recipe.identity.sources.clone());

@@ -316,11 +316,7 @@ impl Update {
     ) -> Self {
         let mut record = present.clone();
         record.adopt(&self.record, test);
-        // If the release fails, a deployment from this copy must not pass on a secret in this part.
-        if let Some((origin, planned)) = record.origin.as_mut().zip(self.record.origin.as_ref()) {
-            origin.restricted.extend(&planned.restricted);
-        }
-
+        record.restrict_as(&self.record);
         Self {
             copied: take_entries(&mut self.copied, test),
             adjusted: take_entries(&mut self.adjusted, test),

@@ -1,4 +1,5 @@
 use super::*;
+use crate::deploy::facts::records::Origin;
 use crate::fixture::from_words;
 use crate::read::paths::dotted;
 
@@ -186,6 +187,18 @@ fn each_new_untracked_file_or_its_directory_is_named() {
     let named = comparison.plan().new_untracked(&comparison.record, Some(&paths("src/main")));
 
     assert_eq!(named, paths("key old src/notes tls"));
+}
+
+#[test]
+fn first_part_already_restricts_a_new_secret() {
+    let origin = Origin::new("a".repeat(32).parse().unwrap(), "h1", Path::new("/shop"));
+    let present = FilesRecord { origin: Some(origin.clone()), ..FilesRecord::default() };
+    let mut update = Comparison { wanted: from_words("key=1"), ..Comparison::default() }.plan();
+    update.record.origin = Some(Origin { restricted: paths("key"), ..origin });
+
+    let part = update.split_off(&present, &|_| true);
+
+    assert_eq!(part.record.origin.unwrap().restricted, paths("key"));
 }
 
 fn deployed(files: &str) -> Comparison {

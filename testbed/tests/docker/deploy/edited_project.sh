@@ -36,6 +36,7 @@ services:
   db:
     <<: *idle
     image: $registry/app
+    build: upstream
     user: "999"
     command: sh /start.sh /run/secrets/password
     volumes: ["./data:/data", "./tls:/tls:ro", "./start.sh:/start.sh"]

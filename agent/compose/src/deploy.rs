@@ -11,6 +11,8 @@
 //!
 //! The first and the last reach each host's [executor](weft_executor) through [`connections`].
 
+#[cfg(test)]
+mod simulation;
 pub(super) mod operate;
 mod apply;
 mod observe;

@@ -27,7 +27,7 @@ use tokio::runtime;
 
 use self::{
     definition::Definition,
-    faults::Coverage,
+    faults::{Coverage, DIRECTORY_KINDS, KINDS},
     operator::Operator,
     scenario::Scenario,
     world::{SharedWorld, World},
@@ -37,27 +37,40 @@ const SEEDS: Range<u64> = 0..100;
 const EXHAUSTIVE_SEEDS: Range<u64> = 0..2;
 const VARIABLE: &str = "WEFT_DEPLOY_SEEDS";
 
+type Generator = fn(&mut StdRng) -> Definition;
+
 #[test]
 fn seeds_pass() {
-    let coverage = run_seeds(SEEDS, Scenario::run);
+    let coverage = run_seeds(SEEDS, Definition::random, Scenario::run);
 
-    if env::var_os(VARIABLE).is_none() {
-        let missed = coverage.missed();
-        assert!(
-            missed.is_empty(),
-            "no seed has interrupted {missed:?} {:?} {:?}",
-            coverage.taken,
-            coverage.interrupted
-        );
-    }
+    expect_interrupted(&coverage, KINDS);
 }
 
 #[test]
 fn every_step_of_a_move_can_be_interrupted() {
-    run_seeds(EXHAUSTIVE_SEEDS, Scenario::interrupt_every_step);
+    let coverage = run_seeds(
+        EXHAUSTIVE_SEEDS,
+        Definition::with_data_directory,
+        Scenario::interrupt_every_step,
+    );
+
+    expect_interrupted(&coverage, DIRECTORY_KINDS);
 }
 
-fn run_seeds(default: Range<u64>, play: impl AsyncFn(&mut Scenario)) -> Coverage {
+/// Checks that the default seeds have interrupted a step of each of `kinds`.
+fn expect_interrupted(coverage: &Coverage, kinds: &[&'static str]) {
+    let missed = coverage.missed(kinds);
+    assert!(
+        missed.is_empty() || env::var_os(VARIABLE).is_some(),
+        "no seed has interrupted {missed:?}"
+    );
+}
+
+fn run_seeds(
+    default: Range<u64>,
+    generate: Generator,
+    play: impl AsyncFn(&mut Scenario),
+) -> Coverage {
     let seeds = env::var(VARIABLE).map_or(default, |text| {
         let (first, count) = text.split_once('+').unwrap_or((&text, "1"));
         let first = first.parse().unwrap();
@@ -67,7 +80,7 @@ fn run_seeds(default: Range<u64>, play: impl AsyncFn(&mut Scenario)) -> Coverage
     let mut coverage = Coverage::default();
     let mut failures = String::new();
     for seed in seeds.clone() {
-        let Run { world, failure } = simulate(seed, &play);
+        let Run { world, failure } = simulate(seed, generate, &play);
         coverage.add(world.coverage);
         if let Some(failure) = failure {
             if seeds.end - seeds.start == 1 {
@@ -88,7 +101,7 @@ struct Run {
     failure: Option<String>,
 }
 
-fn simulate(seed: u64, play: &impl AsyncFn(&mut Scenario)) -> Run {
+fn simulate(seed: u64, generate: Generator, play: &impl AsyncFn(&mut Scenario)) -> Run {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path().canonicalize().unwrap().join(definition::PROJECT);
     let runtime =
@@ -97,7 +110,7 @@ fn simulate(seed: u64, play: &impl AsyncFn(&mut Scenario)) -> Run {
 
     let mut random = StdRng::seed_from_u64(seed);
     let world = SharedWorld::new(World::new(random.random_range(2..=3), &directory));
-    let operator = Operator::new(world.clone(), Definition::random(&mut random));
+    let operator = Operator::new(world.clone(), generate(&mut random));
     let mut scenario = Scenario::new(operator, random);
     let result = panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(play(&mut scenario))));
 

@@ -106,6 +106,16 @@ impl Definition {
         Self { services }
     }
 
+    /// Returns a random project whose database also keeps rows in a directory.
+    pub(super) fn with_data_directory(random: &mut StdRng) -> Self {
+        let mut definition = Self::random(random);
+        let mounts = &mut definition.services[0].mounts;
+        if !mounts.contains(&Mount::DataDirectory) {
+            mounts.push(Mount::DataDirectory);
+        }
+        definition
+    }
+
     pub(super) fn service(&self, name: &str) -> &Service {
         let service = self.services.iter().find(|service| service.name == name);
         service.unwrap_or_else(|| panic!("the project has no service {name}"))

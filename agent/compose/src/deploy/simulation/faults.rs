@@ -1,6 +1,6 @@
 //! Chooses the step at which a command is interrupted, and counts the kinds of steps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
 use weft_executor::protocol::Request;
@@ -15,7 +15,6 @@ pub(super) const KINDS: &[&str] = &[
     "ControlContainers Stop",
     "ControlServices Restart",
     "ControlServices Stop",
-    "CreateDirectory",
     "CreateVolume",
     "Drain",
     "InstallFiles",
@@ -25,7 +24,6 @@ pub(super) const KINDS: &[&str] = &[
     "RemoveDrafts",
     "RemoveFiles",
     "RemoveNetwork",
-    "RemovePlaceholder",
     "RemoveVolume",
     "Retire",
     "TagImage",
@@ -40,6 +38,9 @@ pub(super) const KINDS: &[&str] = &[
     "WriteRecord images.json",
     "WriteRecord mounts.json",
 ];
+
+/// The further kinds that only the move of a directory has. Few random projects take them.
+pub(super) const DIRECTORY_KINDS: &[&str] = &["CreateDirectory", "RemovePlaceholder"];
 
 #[derive(Clone, Debug)]
 pub(super) struct Fault {
@@ -91,9 +92,9 @@ impl Coverage {
         }
     }
 
-    /// Returns the kinds in [`KINDS`] that were never interrupted.
-    pub(super) fn missed(&self) -> BTreeSet<&str> {
-        let mut missed = BTreeSet::from_iter(KINDS.iter().copied());
+    /// Returns those of `kinds` that were never interrupted.
+    pub(super) fn missed(&self, kinds: &[&'static str]) -> Vec<&'static str> {
+        let mut missed = kinds.to_vec();
         missed.retain(|kind| !self.interrupted.contains_key(*kind));
         missed
     }

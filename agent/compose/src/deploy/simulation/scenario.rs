@@ -53,7 +53,14 @@ impl Scenario {
     pub(super) async fn interrupt_every_step(&mut self) {
         self.deploy_first().await;
         self.operator.wait(SETTLING_TIME).await;
-        self.choose_moves();
+
+        // Move the database back to a host that has its placeholders.
+        let database = self.operator.wish.definition.service("db").clone();
+        let home = self.operator.wish.hosts["db"].clone();
+        self.move_away(&database);
+        self.converge(STEPS_OF_MOVE).await;
+        self.operator.wait(SETTLING_TIME).await;
+        self.operator.place("db", home);
         self.edit_any();
 
         let operator = self.operator.clone();

@@ -45,7 +45,8 @@ impl Prediction {
                     events += &format!("{text}\n");
                     known.extend(services.clone());
                 }
-                DryRunResult::Failed(text) => {
+                DryRunResult::Unavailable => unknown.extend(services.clone()),
+DryRunResult::Failed(text) => {
                     let error = text.lines().last().unwrap_or_default().trim();
                     ensure!(
                         (lacks_external && error.contains("external"))

@@ -1,5 +1,6 @@
 //! Generates a series of operations from a seed, with the faults that interrupt their commands.
 
+
 use std::{collections::BTreeSet, time::Duration};
 
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -67,7 +68,9 @@ impl Scenario {
         let world = operator.world.lock().clone();
         for position in 0.. {
             self.operator = operator.clone();
-            *self.operator.world.lock() = world.clone();
+            let mut restored = world.clone();
+restored.coverage = self.operator.world.lock().coverage.clone();
+*self.operator.world.lock() = restored;
             world.hosts[0].restore_disk();
 
             let fault = Fault { position, kinds: Vec::new(), ..self.fault(1) };

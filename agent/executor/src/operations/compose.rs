@@ -93,8 +93,13 @@ impl Operation for DryRun {
             Some(0) => Ok(DryRunResult::Events(output)),
             // Compose's own codes are lower, apart from 130 after a signal.
             Some(code) if code < NOT_LAUNCHED.into() => Ok(DryRunResult::Failed(output)),
-            Some(_) if stage.is_some() && super::is_on_file_server(self.invocation.directory.as_ref())? => Ok(DryRunResult::Unavailable),
-_ => bail!("Compose's dry run has ended with {status}: {}", output.trim()),
+            Some(_)
+                if stage.is_some()
+                    && super::is_on_file_server(self.invocation.directory.as_ref())? =>
+            {
+                Ok(DryRunResult::Unavailable)
+            }
+            _ => bail!("Compose's dry run has ended with {status}: {}", output.trim()),
         }
     }
 }

@@ -43,8 +43,8 @@ pub enum DryRunResult {
     Events(String),
     /// Compose's output, which ends with its error.
     Failed(String),
-/// The files cannot be staged, because the project's file server denies Docker access.
-Unavailable,
+    /// The files cannot be staged, because the project's file server denies Docker access.
+    Unavailable,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]

@@ -46,7 +46,7 @@ impl Prediction {
                     known.extend(services.clone());
                 }
                 DryRunResult::Unavailable => unknown.extend(services.clone()),
-DryRunResult::Failed(text) => {
+                DryRunResult::Failed(text) => {
                     let error = text.lines().last().unwrap_or_default().trim();
                     ensure!(
                         (lacks_external && error.contains("external"))

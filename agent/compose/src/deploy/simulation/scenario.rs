@@ -1,6 +1,5 @@
 //! Generates a series of operations from a seed, with the faults that interrupt their commands.
 
-
 use std::{collections::BTreeSet, time::Duration};
 
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -69,8 +68,8 @@ impl Scenario {
         for position in 0.. {
             self.operator = operator.clone();
             let mut restored = world.clone();
-restored.coverage = self.operator.world.lock().coverage.clone();
-*self.operator.world.lock() = restored;
+            restored.coverage = self.operator.world.lock().coverage.clone();
+            *self.operator.world.lock() = restored;
             world.hosts[0].restore_disk();
 
             let fault = Fault { position, kinds: Vec::new(), ..self.fault(1) };

@@ -155,9 +155,10 @@ fn report(host: &Host, container: &Container) -> ProjectContainer {
     }
     for &mount in &service.mounts {
         let source = container.volumes.get(&mount).cloned();
-        report
-            .mounts
-            .insert(mount.target().into(), source.unwrap_or(host.source_of(container, mount)));
+        report.mounts.insert(
+            mount.target().into(),
+            source.unwrap_or_else(|| host.source_of(container, mount)),
+        );
     }
     report
 }

@@ -78,7 +78,8 @@ pub(super) fn is_served(hosts: &[Host], service: &str) -> bool {
 pub(super) fn check_announced(plan: &str, service: &str, host: &str) {
     let names = |text: &str, name: &str| text.split([' ', ',', '.']).any(|word| word == name);
     let is_announced = plan.lines().any(|line| {
-        let Some((subject, event)) = line.split_once(" will ").or(line.split_once(" may ")) else {
+        let Some((subject, event)) = line.split_once(" will ").or_else(|| line.split_once(" may "))
+        else {
             return false;
         };
         let is_stop =

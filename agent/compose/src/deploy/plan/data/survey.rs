@@ -27,7 +27,7 @@ use crate::{
         records::{Item, Slot},
     },
     place::{placement::Placement, volumes},
-    read::record::Nodes,
+    read::{project::Project, record::Nodes},
 };
 
 /// An item with everything that is known about it.
@@ -127,7 +127,9 @@ fn planned_situation(
         unreachable: fleet.unreachable.clone(),
         is_named: usage.services.iter().any(|service| placement.is_named(service)),
         is_lost: was_placed && usage.before.is_empty(),
-        seeds_replicas: matches!(item, Item::ProjectPath(_)) || has_separate_readers,
+        seeds_replicas: matches!(item, Item::ProjectPath(_))
+            || has_separate_readers
+            || is_only_read(placement.layout.project, item),
         is_dispensable: !usage.is_essential,
         ..Situation::default()
     }
@@ -347,4 +349,12 @@ impl Surveyed {
         }
         users
     }
+}
+
+/// Returns whether `item` is a named volume that no service writes. A further replica could never
+/// fill its own.
+fn is_only_read(project: &Project, item: &Item) -> bool {
+    let Item::Volume(name) = item else { return false };
+    let mut writable = project.services.values().flat_map(|service| service.writable_mounts());
+    !writable.any(|mount| project.volume_of(mount).is_some_and(|volume| volume.name == *name))
 }

@@ -95,7 +95,7 @@ impl Host {
         let image = registry.0.get(reference).context("pull access denied")?;
         self.images.insert(image.id.clone(), image.clone());
         if !reference.contains('@') {
-            self.tags.entry(canonical_tag(reference)).or_insert(image.id.clone());
+            self.tags.entry(canonical_tag(reference)).or_insert_with(|| image.id.clone());
         }
         Ok(image.clone())
     }

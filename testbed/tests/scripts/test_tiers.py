@@ -13,7 +13,7 @@ upgrade:
 \ttestbed/runner/suite 'ignored($@) | binary(kernel) & test(l)'
 soak:
 \ttestbed/runner/suite 'ignored($@)'
-test-oldest-nft test-newest-nft:
+test-oldest-nft test-newest-nft bench-deploy:
 list-suites:
 \t@printf '%s\\n' 'release;upgrade;;;' 'nightly;soak;;;'
 """

@@ -126,7 +126,7 @@ fn fence(deployment: &Deployment<'_>, session: &Session<'_>) -> anyhow::Result<(
 struct Task {
     action: Action,
     host: NodeId,
-    /// The index in [`Deployment::items`].
+    /// The index in the data plan's items.
     item: usize,
 }
 

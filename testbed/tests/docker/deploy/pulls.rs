@@ -69,7 +69,7 @@ fn published_release_is_pulled_and_keeps_its_tag_until_its_turn() -> anyhow::Res
     site.sh(1, &format!("docker tag {image} kept"))?;
     publish(&site, &image, "broken")?;
     site.sh(1, &format!("docker tag kept {image}"))?;
-    site.deploy("--timeout 20 --pull web")?.refused(1, &["unhealthy"])?;
+    site.deploy("--timeout 20s --pull web")?.refused(1, &["unhealthy"])?;
 
     let tagged = format!("docker run --rm --network none {image} sh -c 'echo $VERSION'");
     assert_eq!([version(&site, 1, "web")?, version(&site, 2, "web")?], ["broken", "release"]);

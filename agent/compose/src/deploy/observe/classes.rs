@@ -183,6 +183,11 @@ fn is_tracked(path: &Path, observer: &Observer<'_>) -> anyhow::Result<bool> {
     // Git cannot track an empty directory, and Docker creates one for each nested mount.
     let mut is_complete = git.tracks(path);
     tree::walk(root, path, &mut |entry| {
+        // A submodule has this file. A directory of that name could be a service's repository.
+        if entry.ends_with(".git") && root.join(entry).is_file() {
+            return Visit::Skip;
+        }
+
         let is_directory = root.join(entry).symlink_metadata().is_ok_and(|found| found.is_dir());
         is_complete &= is_directory || git.tracks(entry);
         if is_complete { Visit::Include } else { Visit::Skip }

@@ -3,13 +3,14 @@
 //! Only Compose knows all of its reasons to replace a container. Its older releases have no JSON
 //! for this, so the events come from lines such as `Container shop-web-1 Recreate`.
 
-use crate::deploy::plan::mounts::replicas::inline_contents;
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use weft_executor::protocol::compose::DryRunResult;
 
-use super::{externals, scope::with_dependencies};
+use super::{
+    externals, health::MIN_UPTIME, mounts::replicas::inline_contents, scope::with_dependencies,
+};
 use crate::{
     deploy::facts::{
         container::Container,
@@ -66,9 +67,11 @@ impl Prediction {
     /// Returns whether `up` replaces the container. Output that cannot be read leads to an update,
     /// and never to stale code.
     pub(crate) fn is_outdated(&self, container: &Container) -> bool {
-        // Compose confirms only the containers that it finds running.
-        let is_unconfirmed =
-            container.state.status == "running" && !self.running.contains(container.name());
+        // Compose confirms only the containers that it finds running, and it looks later than weft.
+        let keeps_crashing = container.restart_count > 0 && container.uptime() < MIN_UPTIME;
+        let is_unconfirmed = container.state.status == "running"
+            && !keeps_crashing
+            && !self.running.contains(container.name());
         self.known.contains(container.service())
             && (is_unconfirmed || self.replaced.contains(container.name()))
     }

@@ -135,7 +135,8 @@ fn has_other_files(root: &Path, start: &Path, known: &Paths) -> io::Result<bool>
         }
         let Some(metadata) = if_present(absolute.symlink_metadata())? else { continue };
         if !metadata.is_dir() {
-            if known.contains(&path) {
+            // A submodule has a file `.git`, which names its repository.
+            if known.contains(&path) || path.ends_with(".git") {
                 continue;
             }
             return Ok(true);

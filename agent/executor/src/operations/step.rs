@@ -73,7 +73,9 @@ impl Host {
     pub(crate) fn compose(&self, directory: &str) -> Command {
         let mut compose = self.login.programs.compose(directory);
         // Use options, because they override `.env`, and because sudo drops variables.
-        compose.args(["--ansi", "never", "--progress", "plain"]);
+        // `COMPOSE_ANSI=always` still wins, and Compose then refuses `plain`. Without a terminal,
+        // `auto` has the same effect.
+        compose.args(["--ansi", "never", "--progress", "auto"]);
         // The plan names the orphans itself.
         compose.env("COMPOSE_IGNORE_ORPHANS", "1");
         compose

@@ -26,7 +26,7 @@ use crate::{
 /// List a project's containers on all of its hosts
 ///
 /// Also lists the stopped containers, and each service that lacks a container on one of its hosts.
-/// Marks each container that has missed the last deployment.
+/// Marks each container whose host has missed the last deployment.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft compose ps

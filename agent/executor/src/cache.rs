@@ -1,6 +1,6 @@
 //! Keeps files that only save time, in a private directory for each account and project.
 //!
-//! Whoever uses such a file checks it against the real state. A missing or damaged one therefore
+//! The caller checks each cached file against the real state. A missing or damaged one therefore
 //! costs a full reading and nothing else, so these functions report no errors.
 
 use std::{

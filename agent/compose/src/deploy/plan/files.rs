@@ -84,8 +84,9 @@ impl Planner<'_> {
 
         let mut awaited = self.selection.needed[&host.id].clone();
         awaited.retain(|path| {
-            let has_got = host.files.origin.as_ref().is_some_and(|its| its.needed.covers(path));
-            !has_got && !self.data.covers(path)
+            let origin = host.files.origin.as_ref();
+            let has_received = origin.is_some_and(|origin| origin.needed.covers(path));
+            !has_received && !self.data.covers(path)
         });
         let mut lacking = self.directory.lacking.clone();
         lacking.retain(|path| awaited.covers(path));

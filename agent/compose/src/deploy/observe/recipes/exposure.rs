@@ -1,6 +1,6 @@
 //! Finds the services' data and secrets in a build context.
 //!
-//! Where a service can write, a file is data unless it matches Git's version. Without Git, a mount in
+//! In a writable mount, a file is data unless it matches Git's version. Without Git, a mount in
 //! the context is data as a whole. If the mount has the whole context, only the operator's ignore
 //! file can tell the two apart.
 

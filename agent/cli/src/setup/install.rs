@@ -328,7 +328,8 @@ fn remove(path: &Path) -> anyhow::Result<()> {
 /// Renders the man pages of a built command and all its subcommands, as pairs of file name and
 /// content.
 fn man_pages(command: &clap::Command) -> Vec<(String, Vec<u8>)> {
-    let below = command.get_subcommands().filter(|sub| sub.get_name() != "help");
+    let below =
+        command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help");
     let mut pages: Vec<_> = below.flat_map(man_pages).collect();
     let page = clap_mangen::Man::new(command.clone()).manual("weft");
     let mut text = Vec::new();

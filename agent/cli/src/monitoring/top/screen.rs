@@ -67,7 +67,7 @@ impl Screen {
 
         let widths = [20, 8, 10, 6, 10, 10].map(Constraint::Length);
         let table = Table::new(hosts.iter().take(shown).map(|node| host(node, status)), widths);
-        let headings = ["HOST", "STATE", "RTT", "LOSS", "PATH MTU", "CONTAINERS"];
+        let headings = ["HOST", "STATE", "RTT", "LOSS", "PATH MTU", "ENDPOINTS"];
         frame.render_widget(table.header(Row::new(headings).style(HEADING)), hosts_area);
 
         let widths = [24, 16, 16, 12, 12, 10].map(Constraint::Length);

@@ -23,14 +23,12 @@ use super::{
 };
 use crate::{
     protocol::system::{
-        FindAccounts, FindBridgeRule, InspectHost, Inspection, Lock, LockResult, Namesakes, Ping,
-        StoreForeground, StoredForeground, System, User,
+        FindAccounts, FindBridgeRule, InspectHost, Inspection, Lock, LockResult, NO_SUCH_ACCOUNT,
+        Namesakes, Ping, StoreForeground, StoredForeground, System, User,
     },
     tree::Owner,
 };
 
-/// The exit code of `getent` for a key that does not exist.
-const NO_SUCH_KEY: i32 = 2;
 const ORDINARY_USERS: std::ops::Range<u32> = 1000..65534;
 
 impl Operation for Lock {
@@ -45,7 +43,7 @@ impl Operation for Lock {
 
         Ok(match *held {
             Some(_) => LockResult::Acquired,
-            None => LockResult::Held { project: lock::holder(directory) },
+            None => LockResult::Taken { project: lock::holder(directory) },
         })
     }
 }
@@ -186,7 +184,7 @@ impl Entry {
 
 fn find_entry(host: &Host, database: &str, key: &str) -> anyhow::Result<Option<Entry>> {
     let output = host.output(Command::new("getent").args([database, key]))?;
-    if output.status.code() == Some(NO_SUCH_KEY) {
+    if output.status.code() == Some(NO_SUCH_ACCOUNT) {
         return Ok(None);
     }
 

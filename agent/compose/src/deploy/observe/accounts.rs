@@ -5,13 +5,15 @@ use std::{
     process::Command,
 };
 
-use weft_executor::{Connection, protocol::system::FindAccounts, tree::Tree};
+use anyhow::Context as _;
+use weft_executor::{
+    Connection,
+    protocol::system::{FindAccounts, NO_SUCH_ACCOUNT},
+    tree::Tree,
+};
 use weft_model::CollectTree as _;
 
-use crate::{
-    deploy::facts::{files::Namesakes, host::Host},
-    read::program::stdout,
-};
+use crate::deploy::facts::{files::Namesakes, host::Host};
 
 /// Looks up the owners in `tree`. Only a login as root gives files to other accounts.
 pub(super) fn namesakes(
@@ -23,8 +25,8 @@ pub(super) fn namesakes(
         return Ok(Namesakes::default());
     }
 
-    let users = local_names("passwd", tree.values().map(|entry| entry.owner.uid).collect_tree());
-    let groups = local_names("group", tree.values().map(|entry| entry.owner.gid).collect_tree());
+    let users = local_names("passwd", tree.values().map(|entry| entry.owner.uid).collect_tree())?;
+    let groups = local_names("group", tree.values().map(|entry| entry.owner.gid).collect_tree())?;
     if users.is_empty() && groups.is_empty() {
         return Ok(Namesakes::default());
     }
@@ -37,15 +39,24 @@ pub(super) fn namesakes(
 }
 
 /// Returns the names that this host's `getent` database has for `ids`, apart from root's.
-fn local_names(database: &str, ids: BTreeSet<u32>) -> BTreeMap<u32, String> {
+fn local_names(database: &str, ids: BTreeSet<u32>) -> anyhow::Result<BTreeMap<u32, String>> {
     let mut names = BTreeMap::new();
     for id in ids.into_iter().filter(|id| *id != 0) {
-        let entry = stdout(Command::new("getent").args([database, &id.to_string()]));
-        if let Some((name, _)) = entry.as_ref().and_then(|entry| entry.split_once(':')) {
-            names.insert(id, name.into());
+        let output = Command::new("getent")
+            .args([database, &id.to_string()])
+            .output()
+            .context("cannot run getent")?;
+        if output.status.code() == Some(NO_SUCH_ACCOUNT) {
+            continue;
         }
+
+        let entry = String::from_utf8_lossy(&output.stdout);
+        let (name, _) = entry
+            .split_once(':')
+            .with_context(|| format!("cannot read `getent {database} {id}`: {}", output.status))?;
+        names.insert(id, name.into());
     }
-    names
+    Ok(names)
 }
 
 /// Maps each local ID to the `remote` one with the same name.

@@ -1,6 +1,5 @@
 //! Reads the versions of the files, configs and secrets that services mount.
 
-use crate::deploy::plan::mounts::replicas::inline_contents;
 use std::{
     collections::BTreeMap,
     io,
@@ -26,7 +25,7 @@ use crate::{
             data::DataPlan,
             mounts::{
                 Writer,
-                replicas::{WatchedPaths, recorded_content},
+                replicas::{WatchedPaths, inline_contents, recorded_content},
             },
             release::Release,
         },
@@ -149,25 +148,14 @@ fn last_change(
         let name = file_name(path);
         let is_foreign =
             name == ".git" || name.starts_with(DRAFT_PREFIX) || watched.unwatched.covers(path);
-        if is_foreign || git.is_some_and(|git| !git.tracks(path)) {
+        if is_foreign || git.is_some_and(|git| !git.tracks(path)) || is_closed(&root.join(path)) {
             Visit::Skip
         } else if path == directory {
             Visit::Follow
         } else {
             Visit::Include
         }
-    });
-    let entries = match entries {
-        // A service can hide its own files from the operator, who then cannot have edited them.
-        Err(error)
-            if error
-                .downcast_ref::<io::Error>()
-                .is_some_and(|cause| cause.kind() == io::ErrorKind::PermissionDenied) =>
-        {
-            return Ok(0);
-        }
-        result => result?,
-    };
+    })?;
 
     // weft's own temporary files change the time of the project's directory.
     let changes = entries.iter().filter(|(path, _)| *path != Path::new("."));
@@ -175,6 +163,12 @@ fn last_change(
         .map(|(_, metadata)| metadata.ctime() * 1_000_000_000 + metadata.ctime_nsec())
         .max()
         .unwrap_or(0))
+}
+
+/// Returns whether `path` is a directory that the operator cannot list, and so cannot have edited.
+/// A service can hide its own files in that way.
+fn is_closed(path: &Path) -> bool {
+    path.read_dir().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Returns the other path in the project to which `path` leads.

@@ -19,7 +19,7 @@ use super::{
     read::{
         files::Files,
         host_state::HostState,
-        program::{Program, Sources},
+        program::{Program, ProjectOptions},
         project::Project,
     },
     review::{self, Outcome},
@@ -38,7 +38,7 @@ use super::{
   weft compose check -f compose.yaml -f compose.prod.yaml --format json")]
 pub(super) struct Check {
     #[command(flatten)]
-    sources: Sources,
+    project_options: ProjectOptions,
     /// Write or update the override file (default: compose.override.yaml)
     #[arg(long, value_name = "FILE")]
     write: Option<Option<PathBuf>>,
@@ -51,12 +51,12 @@ pub(super) struct Check {
 impl Check {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // If weft has generated files for this project, review only the user's original files.
-        let mut program = Program::find(self.sources.clone())?;
+        let mut program = Program::find(self.project_options.clone())?;
         let found = self.files(&program)?;
         let is_unplaced = found.as_ref().is_some_and(|files| files.earlier().is_empty());
         let files = found.filter(|files| self.write.is_some() || files.is_placed());
         if let Some(files) = &files {
-            program.sources.file.clone_from(&files.originals);
+            program.project_options.file.clone_from(&files.originals);
         }
 
         let mut project = program.project()?;

@@ -59,7 +59,7 @@ use crate::{
     place::request::Request,
     read::{
         hosts::Readiness,
-        program::{Program, Sources},
+        program::{Program, ProjectOptions},
     },
 };
 
@@ -80,7 +80,7 @@ pub(super) struct Deploy {
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
-    sources: Sources,
+    project_options: ProjectOptions,
     /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are,
     /// and new ones run on this host
     #[arg(long, value_name = "SERVICE=HOSTS")]
@@ -136,7 +136,7 @@ impl Deploy {
         written: &BTreeSet<Item>,
         out: &mut Output<'_>,
     ) -> anyhow::Result<Outcome> {
-        let program = Program::find(self.sources.clone())?;
+        let program = Program::find(self.project_options.clone())?;
         let inquiry = Inquiry {
             agent,
             options: self.options(&program),
@@ -224,11 +224,13 @@ fn missed_hosts(facts: &Facts) -> String {
     let mut members =
         facts.source.state.hosts.iter().filter(|member| fleet.unreachable.contains(&member.id));
 
+    // Only another pull gives those hosts the images that the others now have.
+    let again = if facts.options.pulls_all { "deploy again with --pull" } else { "deploy again" };
     // If a host's agent responds, only SSH has failed.
     let remedy = match members.find(|member| member.readiness != Readiness::Unreachable) {
         Some(member) => format!("pass its SSH destination with --host {}=USER@HOST", member.name),
-        None if fleet.unreachable.len() == 1 => "deploy again when it is back".into(),
-        None => "deploy again when they are back".into(),
+        None if fleet.unreachable.len() == 1 => format!("{again} when it is back"),
+        None => format!("{again} when they are back"),
     };
     let verb = if fleet.unreachable.len() == 1 { "is" } else { "are" };
     format!(

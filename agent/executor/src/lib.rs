@@ -16,5 +16,5 @@ pub mod paths;
 
 pub use self::{
     connection::{Connection, Producer, Transport},
-    session::{Executor, attach, connect, run_here},
+    session::{Executor, connect, launch, run_here},
 };

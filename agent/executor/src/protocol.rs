@@ -80,7 +80,7 @@ requests! {
     data::WriteRecord -> (),
     data::ProbePaths -> Vec<data::Probe>,
     data::MeasureData -> u64,
-    data::FingerprintData -> String,
+    data::OutlineData -> String,
     data::DigestData -> String,
     data::SendData -> (),
     data::ReceiveData -> String,

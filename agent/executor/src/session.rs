@@ -17,7 +17,7 @@ mod frame;
 mod tests;
 
 pub use self::{
-    client::{attach, connect},
+    client::{connect, launch},
     executor::Executor,
     foreground::run_here,
 };

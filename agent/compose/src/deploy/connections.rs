@@ -52,7 +52,7 @@ pub(crate) trait Login: Sync {
         let connection = self.log_in(member)?;
         match connection.call(Lock { wait: Duration::ZERO })? {
             LockResult::Acquired => Ok(connection),
-            LockResult::Held { project } => {
+            LockResult::Taken { project } => {
                 Err(Busy { host: member.name.clone(), project, connection }.into())
             }
         }

@@ -1,7 +1,7 @@
 //! The everyday commands, which reach a project's containers on all of its hosts.
 //!
 //! Each finds the hosts that have the named services, and logs in as a deployment does. `ps`, `logs`
-//! and `exec` only [attach](Installation::attach) to a command there. `restart` and `down` take the
+//! and `exec` only [launch](Installation::launch) a command there. `restart` and `down` take the
 //! deployment's [lock](Installation::lock).
 
 pub(crate) mod down;
@@ -45,7 +45,7 @@ use crate::{
         files::Files,
         host_state::HostState,
         hosts,
-        program::{Program, Sources},
+        program::{Program, ProjectOptions},
         project::Project,
         record::Nodes,
     },
@@ -58,7 +58,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Args, Debug)]
 struct Target {
     #[command(flatten)]
-    sources: Sources,
+    project_options: ProjectOptions,
     #[command(flatten)]
     logins: Logins,
 }
@@ -80,12 +80,12 @@ struct Installation<'a> {
 impl<'a> Installation<'a> {
     /// Fails if the project has no service or container for one of `names`.
     async fn load(agent: &Client, target: &'a Target, names: &[String]) -> anyhow::Result<Self> {
-        let mut program = Program::find(target.sources.clone())?;
+        let mut program = Program::find(target.project_options.clone())?;
         let files = Files::find(&program)?.context(
             "cannot find the project's own Compose files; run the command in its directory, or add \
              --file",
         )?;
-        program.sources.file.clone_from(&files.originals);
+        program.project_options.file.clone_from(&files.originals);
         let project = program.project()?;
 
         let mut state = HostState { endpoints: agent.endpoints().await?, ..HostState::default() };
@@ -146,13 +146,13 @@ impl<'a> Installation<'a> {
     }
 
     /// Starts a Compose command on `host`, without a lock.
-    fn attach(
+    fn launch(
         &self,
         host: &hosts::Host,
         command: &Foreground,
         input: Input,
     ) -> anyhow::Result<Attached> {
-        weft_executor::attach(self.shell(host)?, host.id, command, input)
+        weft_executor::launch(self.shell(host)?, host.id, command, input)
     }
 
     /// Takes the deployment lock of this host and of those with the selected services. Fails during

@@ -126,21 +126,21 @@ fn separated_dormant(placement: &Placement<'_>, name: &str) -> Option<Advice> {
         return None;
     }
     let hosts = &placement.record.services;
-    let leader =
-        placement.leaders(name).into_iter().find(|leader| hosts[*leader] != hosts[name])?;
+    let anchor =
+        placement.anchors(name).into_iter().find(|anchor| hosts[*anchor] != hosts[name])?;
 
-    let pair = BTreeSet::from([name, leader]);
+    let pair = BTreeSet::from([name, anchor]);
     let problem = format!(
-        "{name} has other hosts than {leader}, so it will not work once you enable its profile, \
+        "{name} has other hosts than {anchor}, so it will not work once you enable its profile, \
          because {}",
         placement.layout.reasons(&pair)
     );
     let remedy = format!(
         "before you start it, move them together with --place {name}={}, or {}",
-        placement.record.hosts_of(leader).join(","),
+        placement.record.hosts_of(anchor).join(","),
         placement.layout.separation(&pair)
     );
-    Some(Advice::note("shared-volume", &[name, leader], problem, remedy))
+    Some(Advice::note("shared-volume", &[name, anchor], problem, remedy))
 }
 
 /// Reports a group in which a service moves although the operator did not name it.

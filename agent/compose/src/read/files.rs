@@ -42,7 +42,7 @@ impl Files {
         if program.is_piped() {
             return Ok(None);
         }
-        let given = program.sources.file.clone();
+        let given = program.project_options.file.clone();
         let defaults = program.defaults()?;
 
         let mut originals = Vec::new();

@@ -40,7 +40,7 @@ const VARIABLES_PROBE: &str = r#"{name: probe, services: {probe: {image: probe, 
 const SEPARATOR_PROBE: &str = "{services: {probe: {build: .}}}";
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Sources {
+pub(crate) struct ProjectOptions {
     /// Compose file, or - for standard input. Repeat it for overrides (default: as for Compose)
     #[arg(long, short, value_name = "FILE")]
     pub(crate) file: Vec<PathBuf>,
@@ -52,7 +52,7 @@ pub(crate) struct Sources {
     pub(crate) env_file: Vec<PathBuf>,
 }
 
-impl Sources {
+impl ProjectOptions {
     fn is_piped(&self) -> bool {
         self.file.iter().any(|file| file == Path::new("-"))
     }
@@ -106,7 +106,7 @@ impl Defaults {
 pub(crate) struct Program {
     pub(crate) words: &'static [&'static str],
     pub(crate) version: String,
-    pub(crate) sources: Sources,
+    pub(crate) project_options: ProjectOptions,
     /// The text to send to Compose's standard input, which it reads as the file `-`.
     input: String,
     /// Whether Compose's warnings are printed, for example about unset variables. Those about a
@@ -119,18 +119,21 @@ pub(crate) struct Program {
 
 impl Program {
     /// Finds the first supported Compose command. Reads standard input if that is one of the files.
-    pub(crate) fn find(sources: Sources) -> anyhow::Result<Self> {
+    pub(crate) fn find(project_options: ProjectOptions) -> anyhow::Result<Self> {
         for words in COMMANDS {
             let Some(version) = supported_version(words) else { continue };
 
-            let input =
-                if sources.is_piped() { io::read_to_string(io::stdin())? } else { String::new() };
+            let input = if project_options.is_piped() {
+                io::read_to_string(io::stdin())?
+            } else {
+                String::new()
+            };
             let is_docker_stopped =
                 env::var_os("DOCKER_HOST").is_none() && docker_awaits_activation();
             return Ok(Self {
                 words,
                 version,
-                sources,
+                project_options,
                 input,
                 prints_warnings: true,
                 separator: OnceLock::new(),
@@ -184,7 +187,7 @@ impl Program {
             return Ok(separator);
         }
 
-        let mut files = self.sources.file.clone();
+        let mut files = self.project_options.file.clone();
         if files.is_empty() {
             files = self.defaults()?.files;
         }
@@ -192,8 +195,8 @@ impl Program {
         let directory = first.map_or_else(|| ".".into(), |file| file.with_file_name("."));
 
         let mut probe = self.merging(SEPARATOR_PROBE);
-        probe.sources.file = vec!["-".into()];
-        probe.sources.project_name = Some("probe".into());
+        probe.project_options.file = vec!["-".into()];
+        probe.project_options.project_name = Some("probe".into());
         let mut command = probe.command();
         command.arg("--project-directory").arg(directory);
         let image = probe.output(command, &["config", "--images"])?;
@@ -211,29 +214,36 @@ impl Program {
     }
 
     pub(crate) fn is_piped(&self) -> bool {
-        self.sources.is_piped()
+        self.project_options.is_piped()
     }
 
     /// Returns a program that also reads `text`, as its last file.
     pub(crate) fn merging(&self, text: &str) -> Self {
-        let mut sources = self.sources.clone();
+        let mut project_options = self.project_options.clone();
         if !text.is_empty() {
-            sources.file.push("-".into());
+            project_options.file.push("-".into());
         }
         let version = self.version.clone();
         let separator = self.separator.clone();
-        Self { version, sources, input: text.into(), prints_warnings: false, separator, ..*self }
+        Self {
+            version,
+            project_options,
+            input: text.into(),
+            prints_warnings: false,
+            separator,
+            ..*self
+        }
     }
 
     /// Returns a program that reads the project `name` from a mirror of the file system, whose root
     /// directory is `root`.
     pub(crate) fn in_mirror(&self, root: &Path, name: &str) -> io::Result<Self> {
-        let mut sources = self.sources.clone();
-        sources.project_name = Some(name.into());
-        for file in sources
+        let mut project_options = self.project_options.clone();
+        project_options.project_name = Some(name.into());
+        for file in project_options
             .file
             .iter_mut()
-            .chain(&mut sources.env_file)
+            .chain(&mut project_options.env_file)
             .filter(|file| *file != Path::new("-"))
         {
             let directory = file.with_file_name(".").canonicalize()?;
@@ -246,7 +256,7 @@ impl Program {
             if root == Path::new("/") { self.separator.clone() } else { OnceLock::new() };
         let version = self.version.clone();
         let input = self.input.clone();
-        Ok(Self { version, sources, input, prints_warnings: false, separator, ..*self })
+        Ok(Self { version, project_options, input, prints_warnings: false, separator, ..*self })
     }
 
     /// Returns the values that the variables in `names` have for the project.
@@ -261,7 +271,7 @@ impl Program {
         let mut probe = self.merging(
             &json!({"services": {"weft.probe": {"image": "probe", "labels": labels}}}).to_string(),
         );
-        probe.sources.file.dedup();
+        probe.project_options.file.dedup();
 
         let service = probe
             .parse(&["config", "weft.probe"])?
@@ -284,7 +294,7 @@ impl Program {
         let document =
             json!({"name": "probe", "services": {"probe": {"image": "probe", "command": texts}}});
         let mut probe = self.merging(&document.to_string());
-        probe.sources.file = vec!["-".into()];
+        probe.project_options.file = vec!["-".into()];
 
         let project =
             probe.parse(&["--project-directory", &directory.to_string_lossy(), "config"])?;
@@ -298,7 +308,7 @@ impl Program {
         // Let Compose resolve the variables in a dummy project. That reads `.env` in the usual way,
         // and works even if the real project does not load.
         let mut probe = self.merging(VARIABLES_PROBE);
-        probe.sources.file = vec!["-".into()];
+        probe.project_options.file = vec!["-".into()];
         let mut service = probe.parse(&["config"])?.services.remove("probe").unwrap_or_default();
         let list = service.labels.remove("list").unwrap_or_default();
         let separator = service.labels.remove("separator").unwrap_or_default();
@@ -315,7 +325,7 @@ impl Program {
         if env::var_os("COMPOSE_FILE").is_some() {
             return "the environment of every host".into();
         }
-        match self.sources.env_file.last() {
+        match self.project_options.env_file.last() {
             Some(file) => file.display().to_string(),
             None => ".env".into(),
         }
@@ -329,7 +339,7 @@ impl Program {
 
     /// Adds the options that select the project, apart from `-f`.
     pub(crate) fn with_project_options(&self, command: ShellCommand) -> ShellCommand {
-        let Sources { project_name, env_file, .. } = &self.sources;
+        let ProjectOptions { project_name, env_file, .. } = &self.project_options;
         command
             .option("project-name", project_name)
             .option("env-file", env_file.iter().map(|file| file.display()).collect::<Vec<_>>())
@@ -360,10 +370,10 @@ impl Program {
     fn command(&self) -> Command {
         let mut compose = Command::new(self.words[0]);
         compose.args(&self.words[1..]);
-        if let Some(name) = &self.sources.project_name {
+        if let Some(name) = &self.project_options.project_name {
             compose.args(["-p", name]);
         }
-        compose.args(self.sources.file_arguments());
+        compose.args(self.project_options.file_arguments());
 
         if self.is_docker_stopped {
             // Hide the socket, or Compose would ping the daemon and thereby start it.

@@ -1,6 +1,6 @@
 //! Carries out the [compose requests](crate::protocol::compose).
 
-mod stage;
+mod preview;
 
 use std::{
     io::Write as _,
@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 
-use self::stage::Stage;
+use self::preview::Preview;
 use super::{
     Operation,
     host_tools::NOT_LAUNCHED,
@@ -80,11 +80,11 @@ impl Operation for DryRun {
         command.arg("--dry-run").args(UP).arg("--no-start");
         select(&mut command, self.dependencies, &self.services);
 
-        let mut stage = None;
-        if !self.staged.is_empty() {
-            let created = Stage::create(&self.invocation.directory, &self.staged)
-                .context("cannot stage the files for Compose's dry run")?;
-            command = stage.insert(created).enclose(&command, step.host)?;
+        let mut preview = None;
+        if !self.new_files.is_empty() {
+            let created = Preview::create(&self.invocation.directory, &self.new_files)
+                .context("cannot prepare the files for Compose's dry run")?;
+            command = preview.insert(created).enclose(&command, step.host)?;
         }
 
         let mut output = String::new();
@@ -94,7 +94,7 @@ impl Operation for DryRun {
             // Compose's own codes are lower, apart from 130 after a signal.
             Some(code) if code < NOT_LAUNCHED.into() => Ok(DryRunResult::Failed(output)),
             Some(_)
-                if stage.is_some()
+                if preview.is_some()
                     && super::is_on_file_server(self.invocation.directory.as_ref())? =>
             {
                 Ok(DryRunResult::Unavailable)

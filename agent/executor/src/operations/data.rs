@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 use self::probe::Stores;
 use super::{Account, Operation, step::Step};
 use crate::protocol::data::{
-    Attach, DigestData, FingerprintData, Marker, MeasureData, PeekRecord, Probe, ProbePaths,
-    ReadInode, ReadRecords, ReceiveData, RemovePlaceholder, RepairVolume, Retire, SendData,
-    VerifyCopy, WriteRecord,
+    Attach, DigestData, Marker, MeasureData, OutlineData, PeekRecord, Probe, ProbePaths, ReadInode,
+    ReadRecords, ReceiveData, RemovePlaceholder, RepairVolume, Retire, SendData, VerifyCopy,
+    WriteRecord,
 };
 
 /// Returns the project's store for `path`: a directory that only root may enter, and to which the
@@ -84,11 +84,11 @@ impl Operation for MeasureData {
     }
 }
 
-impl Operation for FingerprintData {
+impl Operation for OutlineData {
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
-        checksums::fingerprint(step.host, Path::new(&self.path))
+        checksums::outline(step.host, Path::new(&self.path))
     }
 
     fn account(&self) -> Account<'_> {

@@ -32,7 +32,7 @@ pub struct DryRun {
     pub invocation: Invocation,
     /// The files that Compose sees in place of the directory's own, by their relative paths. They
     /// need not exist there.
-    pub staged: BTreeMap<String, Vec<u8>>,
+    pub new_files: BTreeMap<String, Vec<u8>>,
     pub services: Vec<String>,
     pub dependencies: Dependencies,
 }
@@ -43,7 +43,7 @@ pub enum DryRunResult {
     Events(String),
     /// Compose's output, which ends with its error.
     Failed(String),
-    /// The files cannot be staged, because the project's file server denies Docker access.
+    /// The files cannot be shown to Compose, because the project's file server denies Docker access.
     Unavailable,
 }
 

@@ -68,7 +68,7 @@ pub struct MeasureData {
 /// Returns a checksum that changes with every write, without reading the files. It is empty for a
 /// missing path. Records store the result, so its format must not change.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct FingerprintData {
+pub struct OutlineData {
     pub path: String,
 }
 

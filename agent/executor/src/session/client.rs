@@ -38,7 +38,7 @@ pub fn connect(shell: Shell, node: NodeId, project: &str) -> anyhow::Result<Conn
 ///
 /// Such a login can carry neither a binary nor long arguments. If it needs one of them, another
 /// login first stores both on the host.
-pub fn attach(
+pub fn launch(
     shell: Shell,
     node: NodeId,
     command: &Foreground,

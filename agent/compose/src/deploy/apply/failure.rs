@@ -23,36 +23,36 @@ use crate::{
 };
 
 /// The hosts that a moving service comes from, and those that it has gained.
-struct Origin {
+struct Relocation {
     former_hosts: Vec<String>,
     new_hosts: BTreeSet<NodeId>,
 }
 
 /// Finds the services that this deployment moves. Their former hosts come from the history, which
 /// still has them when the command is repeated.
-fn origins(deployment: &Deployment<'_>) -> BTreeMap<String, Origin> {
+fn relocations(deployment: &Deployment<'_>) -> BTreeMap<String, Relocation> {
     let placement = deployment.release.placement;
     let fleet = &deployment.release.facts.fleet;
     let history = &fleet.local().deployment.history;
 
-    let mut origins = BTreeMap::new();
+    let mut relocations = BTreeMap::new();
     for (service, hosts) in
         placement.record.services.iter().filter(|(name, _)| placement.is_named(name))
     {
         let previous = history.iter().rev().nth(1).and_then(|services| services.get(service));
         if let Some(former) = previous.filter(|former| former.iter().all(|id| fleet.is_member(*id)))
         {
-            let origin =
-                Origin { former_hosts: fleet.sorted_names(former), new_hosts: hosts - former };
-            origins.insert(service.clone(), origin);
+            let relocation =
+                Relocation { former_hosts: fleet.sorted_names(former), new_hosts: hosts - former };
+            relocations.insert(service.clone(), relocation);
         }
     }
-    origins
+    relocations
 }
 
 /// Prints the ways out of a rollout that has failed.
 pub(super) fn advise(deployment: &Deployment<'_>, units: &[Unit], staging: &Staging<'_>) {
-    let origins = origins(deployment);
+    let relocations = relocations(deployment);
     let deploy = &deployment.release.facts.options.deploy_command;
     let is_broken =
         |unit: &Unit| unit.role == Role::Required && !unit.is_pending() && !unit.works();
@@ -62,13 +62,14 @@ pub(super) fn advise(deployment: &Deployment<'_>, units: &[Unit], staging: &Stag
     }
 
     let misplaced = services_where(units, |unit| {
-        let origin = origins.get(&unit.service);
-        is_broken(unit) && origin.is_some_and(|origin| origin.new_hosts.contains(&unit.host))
+        let relocation = relocations.get(&unit.service);
+        is_broken(unit)
+            && relocation.is_some_and(|relocation| relocation.new_hosts.contains(&unit.host))
     });
     if !misplaced.is_empty() {
         let places = misplaced
             .iter()
-            .map(|name| format!("{name}={}", origins[*name].former_hosts.join(",")));
+            .map(|name| format!("{name}={}", relocations[*name].former_hosts.join(",")));
         let options: Vec<_> =
             places.map(|place| command!("--place {}", place).to_string()).collect();
         note(format_args!(

@@ -18,7 +18,7 @@ use self::build::Builder;
 use super::session::{LiveHost, Session};
 use crate::deploy::{
     facts::{Facts, records::Built},
-    plan::images::{Job, Origin, Supply, bases::BaseOrigin},
+    plan::images::{Job, Supplier, Supply, bases::BaseSupplier},
     progress::{failed, report},
 };
 
@@ -80,12 +80,14 @@ struct Original {
 
 impl Courier<'_> {
     fn deliver(&mut self, supply: &Supply) -> anyhow::Result<()> {
-        let original = match (&supply.origin, &supply.job) {
-            (Origin::Existing { host, image }, _) => Original::found(supply, *host, image.clone()),
-            (Origin::Build { .. }, job) => {
+        let original = match (&supply.supplier, &supply.job) {
+            (Supplier::Existing { host, image }, _) => {
+                Original::found(supply, *host, image.clone())
+            }
+            (Supplier::Build { .. }, job) => {
                 self.build(supply, job.as_ref().expect("every build has a job"))?
             }
-            (Origin::Pull(candidates), job) => match (self.pull(supply, candidates)?, job) {
+            (Supplier::Pull(candidates), job) => match (self.pull(supply, candidates)?, job) {
                 (Ok(original), _) => original,
                 (Err(_), Some(job)) => self.build(supply, job)?,
                 (Err(error), None) => return Err(error),
@@ -145,8 +147,8 @@ impl Courier<'_> {
     /// Gives the builder a draft of each base that an earlier supply has delivered.
     fn fetch_bases(&self, builder: &Builder<'_>) -> anyhow::Result<()> {
         let Builder { supply, job, recipe, host: to, .. } = *builder;
-        for (base, origin) in recipe.bases.iter().zip(&job.bases) {
-            let BaseOrigin::Supplied { host } = *origin else { continue };
+        for (base, supplier) in recipe.bases.iter().zip(&job.bases) {
+            let BaseSupplier::Supplied { host } = *supplier else { continue };
             let mut deliveries = self.deliveries.iter();
             let delivery =
                 deliveries.find(|earlier| earlier.host == host && earlier.tag == base.tag);

@@ -1,7 +1,7 @@
 //! Carries out the planner's steps, which move data between hosts.
 //!
 //! An item is a volume or a path with data, and its place is the path at which containers mount it.
-//! A move has these stages:
+//! A move has these phases:
 //!
 //! 1. Stop the item's services, and copy the data to the destination's store, which is a directory
 //!    for copies that are not in use.
@@ -22,7 +22,7 @@ use anyhow::{Context as _, bail, ensure};
 use weft_executor::paths::dotted;
 use weft_executor::protocol::{
     data::{
-        Content, DigestData, FingerprintData, ProbePaths, ReceiveData, RemovePlaceholder, Retire,
+        Content, DigestData, OutlineData, ProbePaths, ReceiveData, RemovePlaceholder, Retire,
         SendData, VerifyCopy,
     },
     docker::{CreateVolume, RemoveVolume},
@@ -63,7 +63,7 @@ pub(crate) fn transfer(
     deployment: &Deployment<'_>,
     session: &mut Session<'_>,
 ) -> anyhow::Result<Option<Item>> {
-    let mut mover = Mover { deployment, fingerprints: BTreeMap::new(), has_committed: false };
+    let mut mover = Mover { deployment, outlines: BTreeMap::new(), has_committed: false };
     let (copying, committing): (Vec<_>, Vec<_>) =
         tasks(deployment).into_iter().partition(|task| task.action < Action::HandOver(Slot::Place));
 
@@ -151,9 +151,9 @@ struct PlaceId {
 
 struct Mover<'a> {
     deployment: &'a Deployment<'a>,
-    /// The fingerprint of each item's data on a host, taken before it was copied or rejected. A
+    /// The outline of each item's data on a host, taken before it was copied or rejected. A
     /// later mismatch reveals writes that the move would lose.
-    fingerprints: BTreeMap<PlaceId, String>,
+    outlines: BTreeMap<PlaceId, String>,
     /// Whether a move may have been committed. Services must then not restart on their old hosts.
     has_committed: bool,
 }
@@ -315,26 +315,24 @@ impl Mover<'_> {
             );
         }
 
-        let fingerprint = self.check_unchanged(host, task.item)?;
-        host.copies_mut(&surveyed.item).give_up(slot, fingerprint);
+        let outline = self.check_unchanged(host, task.item)?;
+        host.copies_mut(&surveyed.item).give_up(slot, outline);
         record_volume(host, surveyed);
         Ok(())
     }
 
-    /// Returns the fingerprint of the item's data on `host`. Fails if it has changed since the
+    /// Returns the outline of the item's data on `host`. Fails if it has changed since the
     /// first call for that item and host.
     fn check_unchanged(&mut self, host: &LiveHost<'_>, item: usize) -> anyhow::Result<String> {
         let path = &self.deployment.release.data.items[item].places[&host.id].path;
-        let fingerprint = host.call(FingerprintData { path: path.clone() })?;
-        let first = self
-            .fingerprints
-            .entry(PlaceId { item, host: host.id })
-            .or_insert_with(|| fingerprint.clone());
+        let outline = host.call(OutlineData { path: path.clone() })?;
+        let first =
+            self.outlines.entry(PlaceId { item, host: host.id }).or_insert_with(|| outline.clone());
         ensure!(
-            *first == fingerprint,
+            *first == outline,
             "{path} has changed since it was copied; stop the program that writes it"
         );
-        Ok(fingerprint)
+        Ok(outline)
     }
 }
 

@@ -72,8 +72,8 @@ pub(crate) struct Readings {
     #[serde(skip)]
     pub(crate) files: Arc<DescribedFiles>,
     pub(crate) probes: BTreeMap<String, Probe>,
-    /// The fingerprint of each place whose data the host has once given up.
-    pub(crate) fingerprints: BTreeMap<String, String>,
+    /// The outline of each place whose data the host has once given up.
+    pub(crate) outlines: BTreeMap<String, String>,
     /// The bytes of each path whose data leaves the host.
     pub(crate) sizes: BTreeMap<String, u64>,
     /// The project's images and those of its containers, by tag or ID.

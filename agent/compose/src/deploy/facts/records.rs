@@ -115,7 +115,7 @@ pub(crate) struct Copies {
     pub(crate) incoming: Option<Incoming>,
     /// The deployment in which this host handed its data over.
     pub(crate) handover: Option<String>,
-    /// The fingerprint of the place when this host gave up its copy. If the fingerprint has
+    /// The outline of the place when this host gave up its copy. If the outline has
     /// changed, something has written to the place since.
     pub(crate) outdated: Option<String>,
     /// The paths of old copies, newest last.
@@ -204,12 +204,12 @@ impl Copies {
         self.incoming = Some(incoming);
     }
 
-    /// Marks the copy in `slot` as old. Stores the `fingerprint` of the mounted path, so that later
+    /// Marks the copy in `slot` as old. Stores the `outline` of the mounted path, so that later
     /// writes to it can be detected.
-    pub(crate) fn give_up(&mut self, slot: Slot, fingerprint: String) {
+    pub(crate) fn give_up(&mut self, slot: Slot, outline: String) {
         self.shelve(slot);
         self.current = false;
-        self.outdated = Some(fingerprint);
+        self.outdated = Some(outline);
     }
 
     /// Prepares for the rename of the parked copy to the place.

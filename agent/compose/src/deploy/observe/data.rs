@@ -15,7 +15,7 @@ use std::{
 use anyhow::Context as _;
 use weft_executor::{
     Connection,
-    protocol::data::{Content, FingerprintData, MeasureData, ProbePaths},
+    protocol::data::{Content, MeasureData, OutlineData, ProbePaths},
 };
 
 use super::{classes, observer::Observer};
@@ -170,8 +170,8 @@ fn read_items(
         let path = survey::locate(host, item).path;
         let was_given_up = host.copies.get(item).is_some_and(|copies| copies.outdated.is_some());
         if was_given_up && readings.probes[&path].content == Content::Filled {
-            let fingerprint = connection.call(FingerprintData { path: path.clone() })?;
-            readings.fingerprints.insert(path, fingerprint);
+            let outline = connection.call(OutlineData { path: path.clone() })?;
+            readings.outlines.insert(path, outline);
         }
     }
     Ok(readings)

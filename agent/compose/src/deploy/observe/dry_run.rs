@@ -25,7 +25,7 @@ use crate::deploy::{
     },
 };
 
-/// The name of the staged file that replaces the images which a host lacks.
+/// The name of the file that replaces the images which a host lacks.
 const STAND_INS: &str = ".weft-images.yaml";
 
 pub(super) fn read(
@@ -45,17 +45,17 @@ pub(super) fn read(
 
     let workspace = &release.facts.fleet.workspace;
     let mut invocation = host.invocation(workspace);
-    let mut staged = staged_inputs(release, overrides, host)?;
+    let mut new_files = new_inputs(release, overrides, host)?;
     if let Some(text) = stand_in_images(release, host, &services) {
         invocation.files = workspace.files_with(&workspace.override_name);
         invocation.files.push(STAND_INS.into());
-        staged.insert(STAND_INS.into(), text.into());
+        new_files.insert(STAND_INS.into(), text.into());
     }
 
     let run = |services: BTreeSet<String>| -> anyhow::Result<ServicesDryRun> {
         let result = connection.call(DryRun {
             invocation: invocation.clone(),
-            staged: staged.clone(),
+            new_files: new_files.clone(),
             services: services.iter().cloned().collect(),
             dependencies: if host.hashes_dependencies() {
                 Dependencies::Included
@@ -79,20 +79,20 @@ pub(super) fn read(
 }
 
 /// Returns those of Compose's inputs that the deployment changes on `host`.
-fn staged_inputs(
+fn new_inputs(
     release: &Release<'_>,
     overrides: &Overrides,
     host: &Host,
 ) -> anyhow::Result<BTreeMap<String, Vec<u8>>> {
     let workspace = &release.facts.fleet.workspace;
-    let mut staged = BTreeMap::new();
+    let mut new_files = BTreeMap::new();
     if !overrides.is_installed_on(host) {
         let texts = overrides.texts(Phase::Final);
-        staged.insert(workspace.selection_name.clone(), texts.selection.clone().into());
-        staged.insert(workspace.override_name.clone(), texts.override_file.clone().into());
+        new_files.insert(workspace.selection_name.clone(), texts.selection.clone().into());
+        new_files.insert(workspace.override_name.clone(), texts.override_file.clone().into());
     }
 
-    let Some(update) = release.updates.get(&host.id) else { return Ok(staged) };
+    let Some(update) = release.updates.get(&host.id) else { return Ok(new_files) };
     for input in &release.facts.views.of(host.id).inputs {
         let path = workspace.directory.join(input);
         let target = release.facts.files.mounted.link_targets.get(input);
@@ -101,16 +101,16 @@ fn staged_inputs(
 
         let name = input.strip_prefix(".")?.display().to_string();
         if is_copied {
-            staged.insert(
+            new_files.insert(
                 name,
                 fs::read(&path).with_context(|| format!("cannot read {}", input.display()))?,
             );
         } else if update.removed.contains(input) {
             // Only a file with variables is optional, and an empty one has the same effect as none.
-            staged.insert(name, Vec::new());
+            new_files.insert(name, Vec::new());
         }
     }
-    Ok(staged)
+    Ok(new_files)
 }
 
 /// Returns an override for those of `services` whose image the host has yet to get, because a dry run

@@ -26,7 +26,7 @@ pub(super) fn find_files(program: &mut Program) -> anyhow::Result<Files> {
         return Err(advice_as_error(&not_loaded(program, &files)));
     }
 
-    program.sources.file.clone_from(&files.originals);
+    program.project_options.file.clone_from(&files.originals);
     workspace::refuse_shell_variables(program)?;
     Ok(files)
 }

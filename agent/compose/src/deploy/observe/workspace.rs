@@ -41,10 +41,10 @@ pub(crate) fn read(
     };
 
     let mut options = Vec::new();
-    if let Some(name) = &program.sources.project_name {
+    if let Some(name) = &program.project_options.project_name {
         options.extend(["-p".into(), name.clone()]);
     }
-    for file in &program.sources.env_file {
+    for file in &program.project_options.env_file {
         let name = if file.is_absolute() {
             inside(file).unwrap_or_else(|_| file.display().to_string())
         } else {
@@ -191,9 +191,10 @@ fn variables_in_use<'a>(
 /// Returns the output of `docker compose config` with the variables in `without` unset, or `None`
 /// if the command fails.
 fn configuration(program: &Program, without: &[&str]) -> Option<String> {
-    let compose = program
-        .plain_command()
-        .option("file", program.sources.file.iter().map(|file| file.display()).collect::<Vec<_>>());
+    let compose = program.plain_command().option(
+        "file",
+        program.project_options.file.iter().map(|file| file.display()).collect::<Vec<_>>(),
+    );
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("{compose} --profile '*' config || {compose} config")]);
     for name in without {

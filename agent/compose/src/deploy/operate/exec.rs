@@ -81,7 +81,7 @@ impl Exec {
                 match weft_executor::run_here(&call)? {}
             }
             if let Some(command) =
-                failures.note(&host.name, installation.attach(host, &call, input))
+                failures.note(&host.name, installation.launch(host, &call, input))
             {
                 failures.warn();
                 announce();

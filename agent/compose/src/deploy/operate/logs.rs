@@ -76,8 +76,8 @@ impl Logs {
         let mut commands = Vec::new();
         let (sender, lines) = mpsc::sync_channel(QUEUED_LINES);
         for host in installation.hosts() {
-            let attached = installation.attach(host, &call, Input::Pipe);
-            if let Some(mut command) = failures.note(&host.name, attached) {
+            let launched = installation.launch(host, &call, Input::Pipe);
+            if let Some(mut command) = failures.note(&host.name, launched) {
                 forward(host.name.clone(), command.take_output(), sender.clone());
                 commands.push((host, command));
             }

@@ -1,7 +1,7 @@
 //! Chooses where each host gets its images. Performs no I/O.
 //!
 //! Compose runs whatever image a tag names on a host, so the plan decides what each tag names. The
-//! services that share a tag form a group, and get one origin for each host:
+//! services that share a tag form a group, and get one supplier for each host:
 //!
 //! 1. If something asks for a new image, it is built or pulled once, for all hosts.
 //! 2. Otherwise a service that is new on a host gets the image that it runs elsewhere.
@@ -27,8 +27,8 @@ use weft_executor::protocol::images::Image;
 use weft_model::{CollectTree as _, NodeId};
 
 use self::{
-    bases::BaseOrigin,
-    group::{Group, Origins},
+    bases::BaseSupplier,
+    group::{Group, Suppliers},
     refusal::Refusal,
     situation::Situation,
     travel::Leaks,
@@ -52,10 +52,10 @@ pub(crate) struct Supply {
     pub(crate) tag: String,
     pub(crate) platform: Option<String>,
     pub(crate) services: BTreeSet<String>,
-    pub(crate) origin: Origin,
+    pub(crate) supplier: Supplier,
     /// The index of the recipe, if the project can build the image.
     pub(crate) recipe: Option<usize>,
-    /// The build that the origin needs, or that replaces a failed pull.
+    /// The build that the supplier needs, or that replaces a failed pull.
     pub(crate) job: Option<Job>,
     pub(crate) targets: Nodes,
     /// The targets whose tag changes, or may change.
@@ -71,12 +71,12 @@ pub(crate) struct Job {
     pub(crate) host: NodeId,
     /// The record of its image, without the fingerprint.
     pub(crate) record: Built,
-    /// The origin of each of the recipe's bases.
-    pub(crate) bases: Vec<BaseOrigin>,
+    /// The supplier of each of the recipe's bases.
+    pub(crate) bases: Vec<BaseSupplier>,
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) enum Origin {
+pub(crate) enum Supplier {
     Build {
         host: NodeId,
         reason: BuildReason,
@@ -146,14 +146,14 @@ impl Plan {
         let mut leaks = Leaks::default();
         for group in Group::all(situation) {
             travel::check_sources_stay(&group)?;
-            let mut origins = match group.build() {
-                Some(build) => builds::origins(&group, build)?,
+            let mut suppliers = match group.build() {
+                Some(build) => builds::suppliers(&group, build)?,
                 None => new_pulls(&group),
             };
-            arrivals::add_origins(&group, &mut origins, &mut plan)?;
+            arrivals::add_suppliers(&group, &mut suppliers, &mut plan)?;
 
-            notes::add(&group, &origins, &mut plan);
-            for supply in supplies(&group, &origins) {
+            notes::add(&group, &suppliers, &mut plan);
+            for supply in supplies(&group, &suppliers) {
                 leaks.add(&group, &supply)?;
                 plan.supplies.push(supply);
             }
@@ -175,21 +175,21 @@ impl Plan {
     }
 }
 
-/// Returns one supply for the hosts of each origin.
-fn supplies(group: &Group<'_>, origins: &Origins) -> Vec<Supply> {
+/// Returns one supply for the hosts of each supplier.
+fn supplies(group: &Group<'_>, suppliers: &Suppliers) -> Vec<Supply> {
     let mut supplies = Vec::new();
     let mut done = Nodes::new();
-    for (host, origin) in origins {
+    for (host, supplier) in suppliers {
         if done.contains(host) {
             continue;
         }
         let targets: Nodes =
-            origins.keys().copied().filter(|other| origins[other] == *origin).collect_tree();
+            suppliers.keys().copied().filter(|other| suppliers[other] == *supplier).collect_tree();
         done.extend(&targets);
 
         let mut receivers = targets.clone();
-        receivers.retain(|target| group.moves_tag(*target, origin));
-        let record = builds::record_for(group, origin);
+        receivers.retain(|target| group.moves_tag(*target, supplier));
+        let record = builds::record_for(group, supplier);
         if receivers.is_empty() && record.is_none() {
             continue;
         }
@@ -199,9 +199,9 @@ fn supplies(group: &Group<'_>, origins: &Origins) -> Vec<Supply> {
             tag: group.tag.into(),
             platform: group.demands[0].platform.clone(),
             services: demands.map(|demand| demand.service.clone()).collect_tree(),
-            origin: origin.clone(),
+            supplier: supplier.clone(),
             recipe: group.demands[0].build.as_ref().map(|build| build.recipe),
-            job: builds::job_for(group, origin),
+            job: builds::job_for(group, supplier),
             targets,
             receivers,
             is_published: group.build().is_none() && !group.is_local_only(),
@@ -211,21 +211,21 @@ fn supplies(group: &Group<'_>, origins: &Origins) -> Vec<Supply> {
     supplies
 }
 
-/// Returns the origins for a tag without a build, if `--pull` or a `pull_policy` asks for the latest
+/// Returns the suppliers for a tag without a build, if `--pull` or a `pull_policy` asks for the latest
 /// image. For an image that must not be pulled, the latest is the one on this host.
-fn new_pulls(group: &Group<'_>) -> Origins {
+fn new_pulls(group: &Group<'_>) -> Suppliers {
     let situation = group.situation;
     let is_due = group.demands.iter().any(|demand| situation.is_due(demand));
     if !situation.pulls_all && !is_due {
-        return Origins::new();
+        return Suppliers::new();
     }
 
     let hosts = group.updated_hosts();
-    let origin = if group.is_local_only() {
+    let supplier = if group.is_local_only() {
         group.existing(situation.here)
     } else {
         Some(group.pull_for(&hosts))
     };
-    let Some(origin) = origin else { return Origins::new() };
-    hosts.into_iter().map(|host| (host, origin.clone())).collect_tree()
+    let Some(supplier) = supplier else { return Suppliers::new() };
+    hosts.into_iter().map(|host| (host, supplier.clone())).collect_tree()
 }

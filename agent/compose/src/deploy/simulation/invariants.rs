@@ -123,8 +123,8 @@ pub(super) fn check_converged(hosts: &[Host], wish: &Wish) {
     }
 }
 
-/// `origin` has the operator's directory.
-fn runtime_fault(container: &Container, host: &Host, origin: &Host) -> Option<&'static str> {
+/// `original` has the operator's directory.
+fn runtime_fault(container: &Container, host: &Host, original: &Host) -> Option<&'static str> {
     let service = &container.service;
     if service.role == Role::Job {
         let has_completed = matches!(container.state, State::Exited { code: 0, .. });
@@ -132,16 +132,16 @@ fn runtime_fault(container: &Container, host: &Host, origin: &Host) -> Option<&'
     }
 
     let configuration = container.run().and_then(|run| run.configuration.as_ref());
-    let is_current = |mount: &Mount| {
-        mounted_text(host, service, *mount) == mounted_text(origin, service, *mount)
+    let is_up_to_date = |mount: &Mount| {
+        mounted_text(host, service, *mount) == mounted_text(original, service, *mount)
     };
     if host.condition(container) != Some(Condition::Works) {
         Some("does not work")
     } else if host.endpoint_of(container).is_none_or(|run| run.is_drained) {
         Some("gets no traffic")
-    } else if configuration != mounted_text(origin, service, Mount::File) {
+    } else if configuration != mounted_text(original, service, Mount::File) {
         Some("has read an old file")
-    } else if !service.mounts.iter().all(is_current) {
+    } else if !service.mounts.iter().all(is_up_to_date) {
         Some("mounts an old file")
     } else {
         None

@@ -2,7 +2,7 @@
 //!
 //! Such a service is often a tool that mounts much of the project, such as a backup or a compiler.
 //! It must not tie the other services together, or block their placement. They are therefore placed
-//! first, and each dormant service then follows one *leader*, which is a service that it is tied
+//! first, and each dormant service then follows one *anchor*, which is a service that it is tied
 //! to. It stays behind only if following would move data that the operator has not asked to move.
 
 use std::collections::BTreeSet;
@@ -20,12 +20,12 @@ impl<'a> Placement<'a> {
     pub(super) fn place_dormant(&mut self) {
         let mut unplaced: Vec<_> = self.dormant.iter().copied().collect();
         while !unplaced.is_empty() {
-            // Start with the services that have a leader, because others may be tied only to them.
-            let next = unplaced.iter().position(|name| !self.leaders(name).is_empty());
+            // Start with the services that have an anchor, because others may be tied only to them.
+            let next = unplaced.iter().position(|name| !self.anchors(name).is_empty());
             let name = unplaced.remove(next.unwrap_or(0));
 
-            match self.choose_leader(name) {
-                Some(leader) => self.follow(name, leader),
+            match self.choose_anchor(name) {
+                Some(anchor) => self.follow(name, anchor),
                 None => self.place_alone(name),
             }
         }
@@ -33,43 +33,43 @@ impl<'a> Placement<'a> {
 
     /// Returns the placed services that `name` is tied to, starting with those that share its
     /// mounts. Another dormant service counts only if there is no other.
-    pub(crate) fn leaders(&self, name: &str) -> Vec<&'a str> {
-        let mut leaders = self.layout.project.services_where(|other, _| {
+    pub(crate) fn anchors(&self, name: &str) -> Vec<&'a str> {
+        let mut anchors = self.layout.project.services_where(|other, _| {
             other != name
                 && self.record.services.contains_key(other)
                 && self.layout.tie(name, other).is_some()
         });
-        if leaders.iter().any(|leader| !self.is_dormant(leader)) {
-            leaders.retain(|leader| !self.is_dormant(leader));
+        if anchors.iter().any(|anchor| !self.is_dormant(anchor)) {
+            anchors.retain(|anchor| !self.is_dormant(anchor));
         }
 
-        leaders.sort_by_key(|leader| !self.layout.shares_mount(name, leader));
-        leaders
+        anchors.sort_by_key(|anchor| !self.layout.shares_mount(name, anchor));
+        anchors
     }
 
-    /// Prefers a leader that stays on the service's hosts, and then one that the operator moves away
-    /// from them. A service with data of its own follows no other leader to another host.
-    fn choose_leader(&self, name: &str) -> Option<&'a str> {
-        let mut leaders = self.leaders(name);
-        let Some(hosts) = self.present_hosts(name) else { return leaders.first().copied() };
+    /// Prefers an anchor that stays on the service's hosts, and then one that the operator moves away
+    /// from them. A service with data of its own follows no other anchor to another host.
+    fn choose_anchor(&self, name: &str) -> Option<&'a str> {
+        let mut anchors = self.anchors(name);
+        let Some(hosts) = self.present_hosts(name) else { return anchors.first().copied() };
 
-        let was_there = |leader: &str| self.before.get(leader) == Some(&hosts);
-        let will_be_there = |leader: &str| self.record.services[leader] == hosts;
+        let was_there = |anchor: &str| self.before.get(anchor) == Some(&hosts);
+        let will_be_there = |anchor: &str| self.record.services[anchor] == hosts;
         if !self.own_sources(name).is_empty() {
-            leaders.retain(|leader| {
-                will_be_there(leader) || (was_there(leader) && self.is_named(leader))
+            anchors.retain(|anchor| {
+                will_be_there(anchor) || (was_there(anchor) && self.is_named(anchor))
             });
         }
-        leaders.into_iter().min_by_key(|leader| (!was_there(leader), !will_be_there(leader)))
+        anchors.into_iter().min_by_key(|anchor| (!was_there(anchor), !will_be_there(anchor)))
     }
 
-    fn follow(&mut self, name: &'a str, leader: &str) {
+    fn follow(&mut self, name: &'a str, anchor: &str) {
         if let Some(hosts) = self.present_hosts(name) {
             self.before.insert(name, hosts);
         }
-        self.record.services.insert(name.into(), self.record.services[leader].clone());
+        self.record.services.insert(name.into(), self.record.services[anchor].clone());
 
-        if let Some(group) = self.groups.iter_mut().find(|group| group.contains(leader)) {
+        if let Some(group) = self.groups.iter_mut().find(|group| group.contains(anchor)) {
             group.insert(name);
         }
     }

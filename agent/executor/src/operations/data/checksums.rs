@@ -1,6 +1,6 @@
 //! Computes the two checksums of a service's data.
 //!
-//! The *fingerprint* detects a write on one host, and the *digest* compares two hosts' copies.
+//! The *outline* detects a write on one host, and the *digest* compares two hosts' copies.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -27,7 +27,7 @@ use crate::operations::step::Host;
 ///
 /// All lines below a directory `a` start with `a/`, so they are adjacent. Sorting that prefix among
 /// the lines of the directory's siblings gives the whole order, without holding all lines.
-pub(super) fn fingerprint(host: &Host, root: &Path) -> anyhow::Result<String> {
+pub(super) fn outline(host: &Host, root: &Path) -> anyhow::Result<String> {
     let Some(metadata) = entries::target_of(root)? else { return Ok(String::new()) };
 
     // The next line is last. One that ends with a slash stands for the lines below a directory.
@@ -73,7 +73,7 @@ pub(super) fn digest(host: &Host, root: &Path) -> anyhow::Result<String> {
     Ok(hex::encode(hasher.finalize()))
 }
 
-/// Returns the fingerprint's lines for the children of a directory, in descending order.
+/// Returns the outline's lines for the children of a directory, in descending order.
 fn lines_below(host: &Host, root: &Path, directory: &Path) -> anyhow::Result<Vec<Box<[u8]>>> {
     let mut lines = Vec::new();
     for child in entries::children(&root.join(directory), Scope::Data)? {
@@ -153,30 +153,30 @@ mod tests {
 
     /// The expected values come from weft 0.8.0, which ran GNU find and sort on the same tree.
     #[test]
-    fn fingerprint_matches_stored_records() {
+    fn outline_matches_stored_records() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         create_awkward_tree(root);
-        let fingerprint_of = |name| fingerprint(&Host::for_test("shop"), &root.join(name)).unwrap();
+        let outline_of = |name| outline(&Host::for_test("shop"), &root.join(name)).unwrap();
 
         assert_eq!(
-            fingerprint_of("."),
+            outline_of("."),
             "d03b070e4c2c761a58ece4e09bab30d30fa9fe7409d930d7c052488d318fae55"
         );
         assert_eq!(
-            fingerprint_of("a.txt"),
+            outline_of("a.txt"),
             "86690e48089273da1406b6fd525b229bc86e28851bbb69eca1991c16cd8fa389"
         );
         assert_eq!(
-            fingerprint_of("link"),
+            outline_of("link"),
             "97ae34484de8122cba81fbd22b4de1bc8b181db11061beaaecddb6c6e564be48"
         );
         assert_eq!(
-            fingerprint_of("empty"),
+            outline_of("empty"),
             "6e340b9cffb37a989ca544e6bb780a2c78901d3fb33738768511a30617afa01d"
         );
-        assert_eq!(fingerprint_of("dangling"), "");
-        assert_eq!(fingerprint_of("a.txt/below"), "");
+        assert_eq!(outline_of("dangling"), "");
+        assert_eq!(outline_of("a.txt/below"), "");
     }
 
     #[test]

@@ -33,7 +33,7 @@ use crate::{
     tree::{Content, Entry, Owner, if_present},
 };
 
-const STAGING: &str = ".weft-files";
+const UNPACKING: &str = ".weft-files";
 /// The name of a copy from another file system, until it is complete.
 const DRAFT: &str = ".weft-draft";
 /// The number of members that are written to disk one by one. For more, it is faster to write the
@@ -43,22 +43,22 @@ const MAX_SYNCED_MEMBERS: usize = 100;
 /// A file or link that has been unpacked.
 struct Member {
     path: PathBuf,
-    staged: PathBuf,
+    unpacked: PathBuf,
     /// `None` for a link.
     checksum: Option<String>,
 }
 
 impl Operation for InstallFiles {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
-        let staging = Path::new(&self.directory).join(STAGING);
-        if_present(fs::remove_dir_all(&staging))
-            .and_then(|_| DirBuilder::new().mode(0o700).create(&staging))
+        let unpacking = Path::new(&self.directory).join(UNPACKING);
+        if_present(fs::remove_dir_all(&unpacking))
+            .and_then(|_| DirBuilder::new().mode(0o700).create(&unpacking))
             .with_context(|| format!("cannot write in {}", self.directory))?;
 
-        let result = self.install(step.input, &staging);
-        let removal = fs::remove_dir_all(&staging);
+        let result = self.install(step.input, &unpacking);
+        let removal = fs::remove_dir_all(&unpacking);
         result?;
-        removal.with_context(|| format!("cannot remove {}", staging.display()))
+        removal.with_context(|| format!("cannot remove {}", unpacking.display()))
     }
 
     fn account(&self) -> Account<'_> {
@@ -67,8 +67,8 @@ impl Operation for InstallFiles {
 }
 
 impl InstallFiles {
-    fn install(&self, input: &mut dyn Read, staging: &Path) -> anyhow::Result<()> {
-        let members = unpack(input, staging)?;
+    fn install(&self, input: &mut dyn Read, unpacking: &Path) -> anyhow::Result<()> {
+        let members = unpack(input, unpacking)?;
 
         for step in &self.steps {
             self.take(step).with_context(|| format!("cannot change {}", step.path().display()))?;
@@ -121,15 +121,15 @@ impl InstallFiles {
 impl Member {
     fn install(&self, directory: &Path) -> io::Result<()> {
         let target = directory.join(&self.path);
-        let staged = self.staged.symlink_metadata()?;
+        let unpacked = self.unpacked.symlink_metadata()?;
         create_parent(&target)?;
-        relocate(&self.staged, &target)?;
+        relocate(&self.unpacked, &target)?;
 
         // A service may have written to the file already.
         if let Some(checksum) = &self.checksum
             && let Some(installed) = if_present(target.symlink_metadata())?
-            && installed.ino() == staged.ino()
-            && installed.modified()? == staged.modified()?
+            && installed.ino() == unpacked.ino()
+            && installed.modified()? == unpacked.modified()?
         {
             index::remember_installed(&target, &installed, checksum);
         }
@@ -139,7 +139,7 @@ impl Member {
 
 /// Unpacks each member under its number, and writes it to disk. A file that a power failure has left
 /// empty would otherwise look like the host's own edit.
-fn unpack(input: &mut dyn Read, staging: &Path) -> anyhow::Result<Vec<Member>> {
+fn unpack(input: &mut dyn Read, unpacking: &Path) -> anyhow::Result<Vec<Member>> {
     let mut members = Vec::new();
     let mut archive = Archive::new(input);
     for member in archive.entries()? {
@@ -148,17 +148,17 @@ fn unpack(input: &mut dyn Read, staging: &Path) -> anyhow::Result<Vec<Member>> {
         let is_inside = path.components().skip(1).all(|part| matches!(part, Component::Normal(_)));
         ensure!(is_inside && path.is_relative(), "{} is outside the project", path.display());
 
-        let staged = staging.join(members.len().to_string());
-        let checksum = unpack_member(&mut member, members.len(), &staged)
+        let unpacked = unpacking.join(members.len().to_string());
+        let checksum = unpack_member(&mut member, members.len(), &unpacked)
             .with_context(|| format!("cannot receive {}", path.display()))?;
-        members.push(Member { path, staged, checksum });
+        members.push(Member { path, unpacked, checksum });
     }
 
     // An archive that is cut off between two members looks complete, but the input then fails.
     io::copy(archive.into_inner(), &mut io::sink())?;
 
     if members.len() > MAX_SYNCED_MEMBERS {
-        syncfs(File::open(staging)?).context("cannot write the files to disk")?;
+        syncfs(File::open(unpacking)?).context("cannot write the files to disk")?;
     }
     Ok(members)
 }
@@ -324,7 +324,7 @@ mod tests {
         assert_eq!(tree[Path::new("./aside")].mode, 0o700);
         assert_eq!(tree[latin1].mode, 0o640);
         assert_eq!(tree[latin1].modified, 1000);
-        assert!(!root.join("empty").exists() && !root.join(STAGING).exists());
+        assert!(!root.join("empty").exists() && !root.join(UNPACKING).exists());
     }
 
     #[test]

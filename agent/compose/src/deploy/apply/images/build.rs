@@ -16,7 +16,7 @@ use crate::deploy::{
         Facts,
         recipes::{Base, Recipe, Secret},
     },
-    plan::images::{BuildReason, Job, Origin, Supply, bases::BaseOrigin},
+    plan::images::{BuildReason, Job, Supplier, Supply, bases::BaseSupplier},
 };
 
 pub(super) struct Builder<'a> {
@@ -41,8 +41,8 @@ impl Builder<'_> {
             bail!(self.describe_edit("since the plan", &before.changed_after(self.facts.observed)));
         }
 
-        for (base, origin) in self.recipe.bases.iter().zip(&self.job.bases) {
-            if *origin == BaseOrigin::Build {
+        for (base, supplier) in self.recipe.bases.iter().zip(&self.job.bases) {
+            if *supplier == BaseSupplier::Build {
                 self.run(&base.service)?;
             }
         }
@@ -73,7 +73,7 @@ impl Builder<'_> {
     fn run(&self, service: &str) -> anyhow::Result<()> {
         // BuildKit would also look for another service's image in a registry.
         let is_requested =
-            matches!(self.supply.origin, Origin::Build { reason: BuildReason::Pull, .. });
+            matches!(self.supply.supplier, Supplier::Build { reason: BuildReason::Pull, .. });
         let pulls = is_requested && self.recipe.bases.is_empty();
 
         if self.host.id != self.facts.fleet.here {
@@ -114,8 +114,8 @@ impl Builder<'_> {
 
             // A base starts only from those before it.
             let bases = self.recipe.bases.iter().zip(&self.job.bases);
-            for (base, origin) in bases.take_while(|(base, _)| base.service != *service) {
-                if *origin != BaseOrigin::Tag {
+            for (base, supplier) in bases.take_while(|(base, _)| base.service != *service) {
+                if *supplier != BaseSupplier::Tag {
                     redirect(&mut definition["build"], base, &self.recipe.draft_tag(&base.service));
                 }
             }

@@ -258,11 +258,11 @@ impl Surveyed {
         let content = place.content(host);
         let copies = host.copies.get(&self.item).cloned().unwrap_or_default();
 
-        // A host records a fingerprint when it gives up its copy. If the data still matches that
-        // fingerprint, nothing has written to it since, so it is certainly old.
+        // A host records an outline when it gives up its copy. If the data still matches that
+        // outline, nothing has written to it since, so it is certainly old.
         let is_outdated = content == Content::Filled
             && copies.outdated.is_some()
-            && copies.outdated.as_ref() == host.readings.fingerprints.get(&place.path);
+            && copies.outdated.as_ref() == host.readings.outlines.get(&place.path);
 
         let place = &self.places[&host.id];
         let observation = Observation {

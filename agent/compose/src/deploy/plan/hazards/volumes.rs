@@ -18,7 +18,7 @@ use crate::{
         facts::{host::Host, records::Item},
         plan::{
             data::{planner::Action, survey::Surveyed},
-            images::Origin,
+            images::Supplier,
             release::Release,
             unit::{Task, Unit},
         },
@@ -95,10 +95,10 @@ fn next_image<'a>(
 
     let mut supplies = release.images.supplies.iter();
     let supply = supplies.find(|supply| supply.tag == tag && supply.targets.contains(&host.id));
-    match supply.map(|supply| &supply.origin) {
+    match supply.map(|supply| &supply.supplier) {
         None => host.readings.images.get(&tag),
-        Some(Origin::Existing { image, .. }) => Some(image),
-        Some(Origin::Build { .. } | Origin::Pull(_)) => None,
+        Some(Supplier::Existing { image, .. }) => Some(image),
+        Some(Supplier::Build { .. } | Supplier::Pull(_)) => None,
     }
 }
 

@@ -1,25 +1,25 @@
-//! Chooses the origins for the hosts that get no new build or pull.
+//! Chooses the suppliers for the hosts that get no new build or pull.
 
 use std::collections::BTreeSet;
 
 use super::{
-    BuildReason, Note, Origin, Plan, builds,
-    group::{Group, Origins},
+    BuildReason, Note, Plan, Supplier, builds,
+    group::{Group, Suppliers},
     refusal::Refusal,
     situation::Demand,
     versions::{self, Version},
 };
 use crate::read::record::Nodes;
 
-/// Adds an origin for each host on which a service is new, or has a new `image:`.
-pub(crate) fn add_origins(
+/// Adds a supplier for each host on which a service is new, or has a new `image:`.
+pub(crate) fn add_suppliers(
     group: &Group<'_>,
-    origins: &mut Origins,
+    suppliers: &mut Suppliers,
     plan: &mut Plan,
 ) -> Result<(), Refusal> {
     let mut lacking = Nodes::new();
     for &demand in &group.demands {
-        if versions::is_settled(group, demand) || gets_new_image(group, demand, origins) {
+        if versions::is_settled(group, demand) || gets_new_image(group, demand, suppliers) {
             continue;
         }
 
@@ -27,10 +27,10 @@ pub(crate) fn add_origins(
         let version = versions::find(group, demand);
         match version.filter(|version| group.fits(version.host, demand) || group.build().is_none())
         {
-            Some(version) => keep_version(group, demand, &version, origins, plan),
+            Some(version) => keep_version(group, demand, &version, suppliers, plan),
             None => match first_image(group, demand) {
-                Some(origin) => {
-                    origins.entry(demand.host).or_insert(origin);
+                Some(supplier) => {
+                    suppliers.entry(demand.host).or_insert(supplier);
                 }
                 None => {
                     lacking.insert(demand.host);
@@ -39,24 +39,25 @@ pub(crate) fn add_origins(
         }
     }
 
-    lacking.retain(|host| !origins.contains_key(host));
+    lacking.retain(|host| !suppliers.contains_key(host));
     if !lacking.is_empty() {
-        let origin = obtain(group, &lacking)?;
-        origins.extend(lacking.into_iter().map(|host| (host, origin.clone())));
+        let supplier = obtain(group, &lacking)?;
+        suppliers.extend(lacking.into_iter().map(|host| (host, supplier.clone())));
     }
-    follow_local_tag(group, origins, plan);
+    follow_local_tag(group, suppliers, plan);
     Ok(())
 }
 
 /// Returns whether an edit, `--pull` or a `pull_policy` has already decided the service's image.
-fn gets_new_image(group: &Group<'_>, demand: &Demand, origins: &Origins) -> bool {
-    let origin = origins.get(&demand.host).filter(|_| demand.is_updated);
-    match (origin, group.build()) {
-        (Some(Origin::Build { .. } | Origin::Pull(_)), _) => true,
-        (_, None) => origin.is_some() && group.situation.pulls_all,
+fn gets_new_image(group: &Group<'_>, demand: &Demand, suppliers: &Suppliers) -> bool {
+    let supplier = suppliers.get(&demand.host).filter(|_| demand.is_updated);
+    match (supplier, group.build()) {
+        (Some(Supplier::Build { .. } | Supplier::Pull(_)), _) => true,
+        (_, None) => supplier.is_some() && group.situation.pulls_all,
         (_, Some(build)) => {
-            let has_current = origin.is_some() || builds::is_current(group, build, demand.host);
-            has_current && !builds::keeps_version(group, build, demand)
+            let has_up_to_date =
+                supplier.is_some() || builds::is_up_to_date(group, build, demand.host);
+            has_up_to_date && !builds::keeps_version(group, build, demand)
         }
     }
 }
@@ -66,11 +67,11 @@ fn keep_version(
     group: &Group<'_>,
     demand: &Demand,
     version: &Version<'_>,
-    origins: &mut Origins,
+    suppliers: &mut Suppliers,
     plan: &mut Plan,
 ) {
     let Demand { service, has_data, .. } = demand;
-    let origin = Origin::Existing { host: version.host, image: version.image.clone() };
+    let supplier = Supplier::Existing { host: version.host, image: version.image.clone() };
     plan.kept.insert(service.clone(), version.image.fingerprint.clone());
     if version.is_substitute {
         plan.notes.push(Note::LostImage {
@@ -81,8 +82,8 @@ fn keep_version(
     }
 
     // A tag names one image on a host, so another service may already have decided it.
-    let chosen = origins.entry(demand.host).or_insert_with(|| origin.clone());
-    if !matches!(chosen, Origin::Existing { image, .. } if image.is_same(version.image)) {
+    let chosen = suppliers.entry(demand.host).or_insert_with(|| supplier.clone());
+    if !matches!(chosen, Supplier::Existing { image, .. } if image.is_same(version.image)) {
         let users = [service.clone()].into();
         plan.notes.push(Note::MovedTag {
             host: demand.host,
@@ -98,14 +99,14 @@ fn keep_version(
             .container(service, replica.host)
             .is_some_and(|container| container.runs(version.image))
         {
-            origins.entry(replica.host).or_insert_with(|| origin.clone());
+            suppliers.entry(replica.host).or_insert_with(|| supplier.clone());
         }
     }
 }
 
 /// Returns an existing image for a service that has no version yet. That is this host's, as it
 /// would be without weft, unless others on the service's host use the tag.
-fn first_image(group: &Group<'_>, demand: &Demand) -> Option<Origin> {
+fn first_image(group: &Group<'_>, demand: &Demand) -> Option<Supplier> {
     let mut containers = group.store(demand.host).containers.iter();
     let is_in_use = containers.any(|container| container.tag == group.tag)
         || versions::stopped_users(group, demand.host).next().is_some();
@@ -118,8 +119,8 @@ fn first_image(group: &Group<'_>, demand: &Demand) -> Option<Origin> {
     candidates.filter(|host| group.fits(*host, demand)).find_map(|host| group.existing(host))
 }
 
-/// Returns the origin of an image that none of its hosts has.
-fn obtain(group: &Group<'_>, hosts: &Nodes) -> Result<Origin, Refusal> {
+/// Returns the supplier of an image that none of its hosts has.
+fn obtain(group: &Group<'_>, hosts: &Nodes) -> Result<Supplier, Refusal> {
     match group.build() {
         Some(build) => builds::new_build(group, build, BuildReason::Missing),
         None if group.is_local_only() => Err(Refusal::NoImage { tag: group.tag.into() }),
@@ -132,10 +133,10 @@ fn obtain(group: &Group<'_>, hosts: &Nodes) -> Result<Origin, Refusal> {
 ///
 /// The signs of the operator's change vanish once this host's replica is updated. The plan therefore
 /// lists the superseded images, and a repeated command continues from that list.
-fn follow_local_tag(group: &Group<'_>, origins: &mut Origins, plan: &mut Plan) {
+fn follow_local_tag(group: &Group<'_>, suppliers: &mut Suppliers, plan: &mut Plan) {
     let here = group.situation.here;
     let Some(tagged) = group.image_on(here) else { return };
-    let keeps_tag = origins.get(&here).is_none_or(|origin| !group.moves_tag(here, origin));
+    let keeps_tag = suppliers.get(&here).is_none_or(|supplier| !group.moves_tag(here, supplier));
 
     let mut superseded = plan.superseded.remove(group.tag).unwrap_or_default();
     match group.build() {
@@ -149,12 +150,12 @@ fn follow_local_tag(group: &Group<'_>, origins: &mut Origins, plan: &mut Plan) {
     }
     superseded.remove(&tagged.fingerprint);
 
-    if keeps_tag && group.build().is_none_or(|build| builds::is_current(group, build, here)) {
-        let origin = Origin::Existing { host: here, image: tagged.clone() };
+    if keeps_tag && group.build().is_none_or(|build| builds::is_up_to_date(group, build, here)) {
+        let supplier = Supplier::Existing { host: here, image: tagged.clone() };
         for replica in group.updated().filter(|demand| has_replica_here(group, demand)) {
             let image = group.image_on(replica.host);
             if image.is_some_and(|image| superseded.contains(&image.fingerprint)) {
-                origins.entry(replica.host).or_insert_with(|| origin.clone());
+                suppliers.entry(replica.host).or_insert_with(|| supplier.clone());
             }
         }
     }

@@ -12,8 +12,8 @@ use super::{
 use crate::deploy::facts::records::Built;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum BaseOrigin {
-    /// The builder's tag is current, or a registry has the image.
+pub(crate) enum BaseSupplier {
+    /// The builder's tag is up to date, or a registry has the image.
     Tag,
     /// An earlier supply has brought the image to `host`.
     Supplied { host: NodeId },
@@ -36,20 +36,26 @@ pub(super) fn arrange(plan: &mut Plan, situation: &Situation) {
         let supply = &mut later[0];
         let bases = bases_of(supply);
         if let Some(job) = &mut supply.job {
-            job.bases = bases.iter().map(|base| origin(base, job, earlier, situation)).collect();
+            job.bases = bases.iter().map(|base| supplier(base, job, earlier, situation)).collect();
         }
     }
 }
 
-fn origin(base: &BaseBuild, job: &Job, earlier: &[Supply], situation: &Situation) -> BaseOrigin {
-    let Some(identity) = &base.identity else { return BaseOrigin::Tag };
+fn supplier(
+    base: &BaseBuild,
+    job: &Job,
+    earlier: &[Supply],
+    situation: &Situation,
+) -> BaseSupplier {
+    let Some(identity) = &base.identity else { return BaseSupplier::Tag };
     let builder = job.host;
     let store = &situation.hosts[&builder];
     let is_usable = |built: &Built| {
-        let is_current = built.settings == identity.settings && built.sources == identity.sources;
+        let is_up_to_date =
+            built.settings == identity.settings && built.sources == identity.sources;
         // A base can have data that its context no longer has, and the new image would inherit it.
         let adds_data = built.has_data && !job.record.has_data;
-        built.is_pulled || (is_current && !built.is_assumed && !adds_data)
+        built.is_pulled || (is_up_to_date && !built.is_assumed && !adds_data)
     };
 
     let supplies = earlier.iter().filter(|supply| supply.tag == base.tag);
@@ -58,7 +64,7 @@ fn origin(base: &BaseBuild, job: &Job, earlier: &[Supply], situation: &Situation
         .flat_map(|supply| supply.targets.iter().copied())
         .filter(|host| situation.hosts[host].architecture == store.architecture);
     if let Some(host) = hosts.min_by_key(|host| *host != builder) {
-        return BaseOrigin::Supplied { host };
+        return BaseSupplier::Supplied { host };
     }
 
     let mut images = situation.hosts.values().filter_map(|other| other.tags.get(&base.tag));
@@ -66,8 +72,8 @@ fn origin(base: &BaseBuild, job: &Job, earlier: &[Supply], situation: &Situation
     let is_published =
         base.is_named && present.is_some_and(|image| !published::is_own_build(situation, image));
     if is_published || store.record_of(&base.tag).is_some_and(is_usable) {
-        BaseOrigin::Tag
+        BaseSupplier::Tag
     } else {
-        BaseOrigin::Build
+        BaseSupplier::Build
     }
 }

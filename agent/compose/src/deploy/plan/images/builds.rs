@@ -1,15 +1,15 @@
 //! Decides whether an image is built, and where.
 //!
-//! Each host records the sources and settings from which its image was built. An image is *current*
-//! if that record matches the directory. It is built only if no host has a current one, because
+//! Each host records the sources and settings from which its image was built. An image is *up to
+//! date* if that record matches the directory. It is built only if no host has such an image, because
 //! even a build from the cache can adopt a new base image.
 
 use weft_executor::protocol::images::Image;
 use weft_model::NodeId;
 
 use super::{
-    BuildReason, Job, Origin,
-    group::{Group, Origins, architecture},
+    BuildReason, Job, Supplier,
+    group::{Group, Suppliers, architecture},
     published::Method,
     refusal::Refusal,
     situation::{Build, Demand, PullPolicy},
@@ -17,35 +17,35 @@ use super::{
 };
 use crate::deploy::facts::records::Built;
 
-/// Returns the origin for each host whose image is not current.
-pub(crate) fn origins(group: &Group<'_>, build: &Build) -> Result<Origins, Refusal> {
+/// Returns the supplier for each host whose image is not up to date.
+pub(crate) fn suppliers(group: &Group<'_>, build: &Build) -> Result<Suppliers, Refusal> {
     if group.updated().next().is_none() {
-        return Ok(Origins::new());
+        return Ok(Suppliers::new());
     }
     if let Some(reason) = reason_to_build(group, build) {
         return build_for(group, build, reason);
     }
 
-    let current = current_host(group, build).and_then(|host| group.existing(host));
-    let mut origins = Origins::new();
-    for demand in group.updated().filter(|demand| !is_current(group, build, demand.host)) {
-        let origin = if !keeps_version(group, build, demand) {
-            current.clone()
+    let up_to_date = up_to_date_host(group, build).and_then(|host| group.existing(host));
+    let mut suppliers = Suppliers::new();
+    for demand in group.updated().filter(|demand| !is_up_to_date(group, build, demand.host)) {
+        let supplier = if !keeps_version(group, build, demand) {
+            up_to_date.clone()
         } else if versions::is_settled(group, demand) {
             group.existing(demand.host)
         } else {
             // The service brings its image with it.
             None
         };
-        if let Some(origin) = origin {
-            origins.entry(demand.host).or_insert(origin);
+        if let Some(supplier) = supplier {
+            suppliers.entry(demand.host).or_insert(supplier);
         }
     }
-    Ok(origins)
+    Ok(suppliers)
 }
 
 /// Returns whether the service keeps the image that it runs. Two builds from the same sources can
-/// differ in their base image, so another host's current image is no substitute.
+/// differ in their base image, so another host's up-to-date image is no substitute.
 ///
 /// A service with data also keeps an image whose sources are unknown.
 pub(crate) fn keeps_version(group: &Group<'_>, build: &Build, demand: &Demand) -> bool {
@@ -76,8 +76,8 @@ fn may_have_data(group: &Group<'_>, build: &Build, image: &Image) -> bool {
 }
 
 /// Returns one build for all hosts whose services are updated.
-fn build_for(group: &Group<'_>, build: &Build, reason: BuildReason) -> Result<Origins, Refusal> {
-    let origin = new_build(group, build, reason)?;
+fn build_for(group: &Group<'_>, build: &Build, reason: BuildReason) -> Result<Suppliers, Refusal> {
+    let supplier = new_build(group, build, reason)?;
     let mut hosts = group.updated_hosts();
 
     // As with `docker compose build`, this host gets the tag too. Other builds may be based on it.
@@ -87,16 +87,16 @@ fn build_for(group: &Group<'_>, build: &Build, reason: BuildReason) -> Result<Or
         hosts.insert(here);
     }
 
-    let mut origins = Origins::new();
-    origins.extend(hosts.into_iter().map(|host| (host, origin.clone())));
-    Ok(origins)
+    let mut suppliers = Suppliers::new();
+    suppliers.extend(hosts.into_iter().map(|host| (host, supplier.clone())));
+    Ok(suppliers)
 }
 
 pub(crate) fn new_build(
     group: &Group<'_>,
     build: &Build,
     reason: BuildReason,
-) -> Result<Origin, Refusal> {
+) -> Result<Supplier, Refusal> {
     let host = builder(group);
     let service = group.demands[0].service.clone();
     if build.identity.is_incomplete {
@@ -105,17 +105,17 @@ pub(crate) fn new_build(
     if build.uses_ssh && host != group.situation.here {
         return Err(Refusal::RemoteSsh { service });
     }
-    Ok(Origin::Build { host, reason })
+    Ok(Supplier::Build { host, reason })
 }
 
-/// Returns the build that `origin` needs, or that replaces it if it is a pull that fails.
-pub(crate) fn job_for(group: &Group<'_>, origin: &Origin) -> Option<Job> {
+/// Returns the build that `supplier` needs, or that replaces it if it is a pull that fails.
+pub(crate) fn job_for(group: &Group<'_>, supplier: &Supplier) -> Option<Job> {
     let build = group.demands[0].build.as_ref()?;
     let job = Job { host: builder(group), record: new_record(group, build), bases: Vec::new() };
-    match origin {
-        Origin::Build { .. } => Some(job),
-        Origin::Pull(_) => can_replace_pull(group, build, &job).then_some(job),
-        Origin::Existing { .. } => None,
+    match supplier {
+        Supplier::Build { .. } => Some(job),
+        Supplier::Pull(_) => can_replace_pull(group, build, &job).then_some(job),
+        Supplier::Existing { .. } => None,
     }
 }
 
@@ -158,7 +158,7 @@ fn reason_to_build(group: &Group<'_>, build: &Build) -> Option<BuildReason> {
     if is_rebuilt_here(group, build) {
         return Some(BuildReason::Unrecorded);
     }
-    if current_host(group, build).is_some() {
+    if up_to_date_host(group, build).is_some() {
         return None;
     }
 
@@ -187,7 +187,7 @@ fn reason_to_build(group: &Group<'_>, build: &Build) -> Option<BuildReason> {
 }
 
 /// Returns whether the operator has built the image on this host, where its service runs. The other
-/// hosts' images are then older, although their records are current.
+/// hosts' images are then older, although their records match.
 pub(crate) fn is_rebuilt_here(group: &Group<'_>, build: &Build) -> bool {
     let here = group.situation.here;
     let store = group.store(here);
@@ -210,13 +210,13 @@ fn involved_hosts<'a>(group: &'a Group<'_>) -> impl Iterator<Item = NodeId> + 'a
     })
 }
 
-/// Returns a host with a current image, preferring one that runs it.
-fn current_host(group: &Group<'_>, build: &Build) -> Option<NodeId> {
+/// Returns a host with an up-to-date image, preferring one that runs it.
+fn up_to_date_host(group: &Group<'_>, build: &Build) -> Option<NodeId> {
     let mut hosts = involved_hosts(group).chain(group.all_hosts());
-    hosts.find(|host| group.fits(*host, group.demands[0]) && is_current(group, build, *host))
+    hosts.find(|host| group.fits(*host, group.demands[0]) && is_up_to_date(group, build, *host))
 }
 
-pub(crate) fn is_current(group: &Group<'_>, build: &Build, host: NodeId) -> bool {
+pub(crate) fn is_up_to_date(group: &Group<'_>, build: &Build, host: NodeId) -> bool {
     let Some(built) = group.store(host).record_of(group.tag) else { return false };
     let may_be_assumed = group.demands[0].has_data;
     let travels = group.demands.iter().any(|demand| demand.host != host);
@@ -227,19 +227,19 @@ fn matches(built: &Built, build: &Build) -> bool {
     built.settings == build.identity.settings && built.sources == build.identity.sources
 }
 
-/// Returns what a host records about an image from `origin`, or `None` if the project cannot build
+/// Returns what a host records about an image from `supplier`, or `None` if the project cannot build
 /// it. A new image gets its fingerprint later.
-pub(crate) fn record_for(group: &Group<'_>, origin: &Origin) -> Option<Built> {
+pub(crate) fn record_for(group: &Group<'_>, supplier: &Supplier) -> Option<Built> {
     let build = group.demands[0].build.as_ref()?;
     let record = new_record(group, build);
 
     // Without a record, note today's sources, so that the next edit of them causes a build.
     let assumed = Built { is_assumed: true, ..record.clone() };
     let pulled = Built { is_pulled: true, has_data: false, ..assumed.clone() };
-    let (host, image) = match origin {
-        Origin::Build { .. } => return Some(record),
-        Origin::Pull(_) => return Some(pulled),
-        Origin::Existing { host, image } => (*host, image),
+    let (host, image) = match supplier {
+        Supplier::Build { .. } => return Some(record),
+        Supplier::Pull(_) => return Some(pulled),
+        Supplier::Existing { host, image } => (*host, image),
     };
 
     let fingerprint = image.fingerprint.clone();

@@ -6,14 +6,14 @@ use weft_executor::protocol::images::Image;
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{
-    Origin,
+    Supplier,
     published::{self, Method},
     situation::{Build, Demand, ImageUser, PullPolicy, Situation, Store},
 };
 use crate::{deploy::facts::recipes::Exposure, read::record::Nodes};
 
-/// The origin of a group's image for each host whose tag the deployment sets.
-pub(crate) type Origins = BTreeMap<NodeId, Origin>;
+/// The supplier of a group's image for each host whose tag the deployment sets.
+pub(crate) type Suppliers = BTreeMap<NodeId, Supplier>;
 
 /// The demands for one tag. A build has a group for each architecture and set of arguments.
 pub(crate) struct Group<'a> {
@@ -89,8 +89,8 @@ impl<'a> Group<'a> {
         self.store(host).tags.get(self.tag)
     }
 
-    pub(crate) fn existing(&self, host: NodeId) -> Option<Origin> {
-        Some(Origin::Existing { host, image: self.image_on(host)?.clone() })
+    pub(crate) fn existing(&self, host: NodeId) -> Option<Supplier> {
+        Some(Supplier::Existing { host, image: self.image_on(host)?.clone() })
     }
 
     /// Returns the container that a service has on `host`, if it was created from this tag.
@@ -106,20 +106,20 @@ impl<'a> Group<'a> {
 
     /// Returns a pull for `hosts`. This host is the last resort if it runs none of the services. It
     /// may be the only one that is logged in to the registry.
-    pub(crate) fn pull_for(&self, hosts: &Nodes) -> Origin {
+    pub(crate) fn pull_for(&self, hosts: &Nodes) -> Supplier {
         let here = self.situation.here;
         let mut candidates: Vec<_> = self.all_hosts().filter(|host| hosts.contains(host)).collect();
         if !hosts.contains(&here) {
             candidates.push(here);
         }
-        Origin::Pull(candidates)
+        Supplier::Pull(candidates)
     }
 
-    /// Returns whether the tag on `host` may name another image once it has come from `origin`.
-    pub(crate) fn moves_tag(&self, host: NodeId, origin: &Origin) -> bool {
-        match origin {
-            Origin::Existing { image, .. } => !self.store(host).has(self.tag, image),
-            Origin::Build { .. } | Origin::Pull(_) => true,
+    /// Returns whether the tag on `host` may name another image once it has come from `supplier`.
+    pub(crate) fn moves_tag(&self, host: NodeId, supplier: &Supplier) -> bool {
+        match supplier {
+            Supplier::Existing { image, .. } => !self.store(host).has(self.tag, image),
+            Supplier::Build { .. } | Supplier::Pull(_) => true,
         }
     }
 

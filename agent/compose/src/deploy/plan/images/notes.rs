@@ -1,4 +1,4 @@
-//! Predicts the effects of a group's origins, and finds the differences that remain.
+//! Predicts the effects of a group's suppliers, and finds the differences that remain.
 
 use std::collections::BTreeSet;
 
@@ -6,15 +6,15 @@ use weft_executor::protocol::images::Image;
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{
-    Change, Note, Origin, Plan, builds,
-    group::{Group, Origins},
+    Change, Note, Plan, Supplier, builds,
+    group::{Group, Suppliers},
     situation::Demand,
     versions,
 };
 
-pub(crate) fn add(group: &Group<'_>, origins: &Origins, plan: &mut Plan) {
+pub(crate) fn add(group: &Group<'_>, suppliers: &Suppliers, plan: &mut Plan) {
     for demand in group.updated() {
-        if let Some(change) = change(group, origins, demand) {
+        if let Some(change) = change(group, suppliers, demand) {
             plan.changes.insert((demand.host, demand.service.clone()), change);
         }
     }
@@ -23,25 +23,30 @@ pub(crate) fn add(group: &Group<'_>, origins: &Origins, plan: &mut Plan) {
         group.updated().map(|demand| demand.service.as_str()).collect_tree();
     for service in services {
         let replicas: Vec<_> = group.updated().filter(|demand| demand.service == service).collect();
-        plan.notes.extend(unrecorded(group, origins, &replicas));
-        plan.notes.extend(differing_replicas(group, origins, &replicas));
-        plan.notes.extend(newer_here(group, origins, &replicas));
+        plan.notes.extend(unrecorded(group, suppliers, &replicas));
+        plan.notes.extend(differing_replicas(group, suppliers, &replicas));
+        plan.notes.extend(newer_here(group, suppliers, &replicas));
     }
-    plan.notes.extend(origins.iter().filter_map(|(host, origin)| moved_tag(group, *host, origin)));
+    plan.notes
+        .extend(suppliers.iter().filter_map(|(host, supplier)| moved_tag(group, *host, supplier)));
 }
 
 /// Returns the image that the tag will name on `host`, or `None` if it has yet to be built or pulled.
-fn final_image<'a>(group: &'a Group<'_>, origins: &'a Origins, host: NodeId) -> Option<&'a Image> {
-    match origins.get(&host) {
+fn final_image<'a>(
+    group: &'a Group<'_>,
+    suppliers: &'a Suppliers,
+    host: NodeId,
+) -> Option<&'a Image> {
+    match suppliers.get(&host) {
         None => group.image_on(host),
-        Some(Origin::Existing { image, .. }) => Some(image),
-        Some(Origin::Build { .. } | Origin::Pull(_)) => None,
+        Some(Supplier::Existing { image, .. }) => Some(image),
+        Some(Supplier::Build { .. } | Supplier::Pull(_)) => None,
     }
 }
 
-fn change(group: &Group<'_>, origins: &Origins, demand: &Demand) -> Option<Change> {
+fn change(group: &Group<'_>, suppliers: &Suppliers, demand: &Demand) -> Option<Change> {
     let container = group.container(&demand.service, demand.host)?;
-    match final_image(group, origins, demand.host) {
+    match final_image(group, suppliers, demand.host) {
         None => Some(Change::Possible),
         Some(image) => (!container.runs(image)).then_some(Change::Certain),
     }
@@ -49,17 +54,21 @@ fn change(group: &Group<'_>, origins: &Origins, demand: &Demand) -> Option<Chang
 
 /// Reports an image with unknown sources when a host first records or receives it. Later
 /// deployments leave the image alone, so they do not repeat the note.
-fn unrecorded(group: &Group<'_>, origins: &Origins, replicas: &[&Demand]) -> Option<Note> {
+fn unrecorded(group: &Group<'_>, suppliers: &Suppliers, replicas: &[&Demand]) -> Option<Note> {
     let is_assumed = replicas
         .iter()
-        .filter_map(|replica| builds::record_for(group, origins.get(&replica.host)?))
+        .filter_map(|replica| builds::record_for(group, suppliers.get(&replica.host)?))
         .any(|built| built.is_assumed && !built.is_pulled);
     is_assumed.then(|| Note::Unrecorded { service: replicas[0].service.clone() })
 }
 
-fn differing_replicas(group: &Group<'_>, origins: &Origins, replicas: &[&Demand]) -> Option<Note> {
+fn differing_replicas(
+    group: &Group<'_>,
+    suppliers: &Suppliers,
+    replicas: &[&Demand],
+) -> Option<Note> {
     let image = |replica: &Demand| {
-        final_image(group, origins, replica.host).map(|image| &image.fingerprint)
+        final_image(group, suppliers, replica.host).map(|image| &image.fingerprint)
     };
     let has_rival = |replica: &Demand| {
         replicas
@@ -74,15 +83,15 @@ fn differing_replicas(group: &Group<'_>, origins: &Origins, replicas: &[&Demand]
     })
 }
 
-fn newer_here(group: &Group<'_>, origins: &Origins, replicas: &[&Demand]) -> Option<Note> {
+fn newer_here(group: &Group<'_>, suppliers: &Suppliers, replicas: &[&Demand]) -> Option<Note> {
     let here = group.situation.here;
-    let local = final_image(group, origins, here)?;
+    let local = final_image(group, suppliers, here)?;
     if group.build().is_some() || replicas.iter().any(|replica| replica.host == here) {
         return None;
     }
 
     let fitting = replicas.iter().filter(|replica| group.fits(here, replica));
-    let mut images = fitting.filter_map(|replica| final_image(group, origins, replica.host));
+    let mut images = fitting.filter_map(|replica| final_image(group, suppliers, replica.host));
     images
         .any(|image| !image.is_same(local) && image.created <= local.created)
         .then(|| Note::NewerHere { service: replicas[0].service.clone(), tag: group.tag.into() })
@@ -90,12 +99,12 @@ fn newer_here(group: &Group<'_>, origins: &Origins, replicas: &[&Demand]) -> Opt
 
 /// Reports the containers on `host` that change their version, although nothing has asked for a new
 /// image. The project's services without data are left out, because the plan lists their restarts.
-fn moved_tag(group: &Group<'_>, host: NodeId, origin: &Origin) -> Option<Note> {
-    let Origin::Existing { image, .. } = origin else { return None };
+fn moved_tag(group: &Group<'_>, host: NodeId, supplier: &Supplier) -> Option<Note> {
+    let Supplier::Existing { image, .. } = supplier else { return None };
     let is_requested = group.situation.pulls_all && group.updated_hosts().contains(&host);
-    let is_edit = group.build().is_some_and(|build| !builds::is_current(group, build, host))
-        && builds::record_for(group, origin).is_some_and(|built| !built.is_assumed);
-    if is_requested || is_edit || !group.moves_tag(host, origin) {
+    let is_edit = group.build().is_some_and(|build| !builds::is_up_to_date(group, build, host))
+        && builds::record_for(group, supplier).is_some_and(|built| !built.is_assumed);
+    if is_requested || is_edit || !group.moves_tag(host, supplier) {
         return None;
     }
 

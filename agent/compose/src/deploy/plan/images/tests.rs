@@ -265,7 +265,7 @@ fn unrecorded_image_is_built_once_unless_its_service_has_data() {
     assert_eq!(supplies(&unrecorded("web", 1)), ["build on h1 for Unrecorded to h1"]);
     for host in [1, 2] {
         let plan = unrecorded("db", host);
-        assert!(matches!(plan.supplies[0].origin, Origin::Existing { .. }));
+        assert!(matches!(plan.supplies[0].supplier, Supplier::Existing { .. }));
         assert!(plan.supplies[0].record.as_ref().unwrap().is_assumed);
         assert_eq!(plan.notes, [Note::Unrecorded { service: "db".into() }]);
     }
@@ -442,9 +442,9 @@ fn move_does_not_take_the_sources_away() {
 }
 
 #[test]
-fn build_starts_from_the_current_base() {
+fn build_starts_from_the_up_to_date_base() {
     let identity = |sources: &str| Identity { sources: sources.into(), ..Identity::default() };
-    let origins = |mut site: Site, sources: &str| {
+    let suppliers = |mut site: Site, sources: &str| {
         let base =
             BaseBuild { tag: TAG.into(), identity: Some(identity(sources)), is_named: false };
         let mut derived = Site::built("derived").places("worker", [1]).0.demands.remove(0);
@@ -455,15 +455,15 @@ fn build_starts_from_the_current_base() {
     };
     let base_on = |host| Site::built("old").runs("web", host, "v1");
 
-    assert_eq!(origins(base_on(1), "old"), [BaseOrigin::Tag]);
-    assert_eq!(origins(base_on(1), "edited"), [BaseOrigin::Build]);
+    assert_eq!(suppliers(base_on(1), "old"), [BaseSupplier::Tag]);
+    assert_eq!(suppliers(base_on(1), "edited"), [BaseSupplier::Build]);
     let mut with_data = base_on(1);
     with_data.store(1).built.get_mut(TAG).unwrap().has_data = true;
-    assert_eq!(origins(with_data, "old"), [BaseOrigin::Build]);
-    assert_eq!(origins(base_on(2), "old"), [BaseOrigin::Build]);
+    assert_eq!(suppliers(with_data, "old"), [BaseSupplier::Build]);
+    assert_eq!(suppliers(base_on(2), "old"), [BaseSupplier::Build]);
     assert_eq!(
-        origins(base_on(2).places("web", [2]).edited(), "edited"),
-        [BaseOrigin::Supplied { host: id(2) }]
+        suppliers(base_on(2).places("web", [2]).edited(), "edited"),
+        [BaseSupplier::Supplied { host: id(2) }]
     );
 }
 
@@ -611,14 +611,16 @@ fn supplies(plan: &Plan) -> Vec<String> {
 
     let mut lines = Vec::new();
     for supply in &plan.supplies {
-        let origin = match &supply.origin {
-            Origin::Build { host, reason, .. } => format!("build on {} for {reason:?}", name(host)),
-            Origin::Pull(hosts) => format!("pull on {}", names(hosts.iter().collect())),
-            Origin::Existing { host, image } => {
+        let supplier = match &supply.supplier {
+            Supplier::Build { host, reason, .. } => {
+                format!("build on {} for {reason:?}", name(host))
+            }
+            Supplier::Pull(hosts) => format!("pull on {}", names(hosts.iter().collect())),
+            Supplier::Existing { host, image } => {
                 format!("{} from {}", image.fingerprint, name(host))
             }
         };
-        lines.push(format!("{origin} to {}", names(supply.receivers.iter().collect())));
+        lines.push(format!("{supplier} to {}", names(supply.receivers.iter().collect())));
     }
     lines
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Origin, Supply, group::Group, refusal::Refusal};
+use super::{Supplier, Supply, group::Group, refusal::Refusal};
 use crate::deploy::facts::recipes::Exposure;
 
 /// The exposures of all builds, so that one refusal can list every line.
@@ -18,12 +18,12 @@ impl Leaks {
     pub(super) fn add(&mut self, group: &Group<'_>, supply: &Supply) -> Result<(), Refusal> {
         let Some(build) = group.build() else { return Ok(()) };
         let here = group.situation.here;
-        let source = match supply.origin {
-            Origin::Build { host, .. } | Origin::Existing { host, .. } => host,
-            Origin::Pull(_) => return Ok(()),
+        let source = match supply.supplier {
+            Supplier::Build { host, .. } | Supplier::Existing { host, .. } => host,
+            Supplier::Pull(_) => return Ok(()),
         };
         let is_sent = supply.receivers.iter().any(|host| *host != source);
-        let is_build = matches!(supply.origin, Origin::Build { .. });
+        let is_build = matches!(supply.supplier, Supplier::Build { .. });
 
         let exposures = group.exposures(build);
         let leaves_here = if source == here { is_sent } else { is_build };

@@ -8,7 +8,7 @@ use crate::{
     deploy::{
         facts::fleet::Fleet,
         plan::{
-            images::{BuildReason, Note, Origin, Supply},
+            images::{BuildReason, Note, Supplier, Supply},
             release::Release,
         },
     },
@@ -17,18 +17,18 @@ use crate::{
 
 pub(crate) fn add(sections: &mut Sections, release: &Release<'_>, fleet: &Fleet) {
     for supply in release.images.supplies.iter().filter(|supply| !supply.receivers.is_empty()) {
-        sections.changes.push(origin(supply, fleet));
+        sections.changes.push(supplier(supply, fleet));
     }
     sections.risks.extend(release.images.notes.iter().map(|note| describe(note, fleet)));
 }
 
-fn origin(supply: &Supply, fleet: &Fleet) -> String {
+fn supplier(supply: &Supply, fleet: &Fleet) -> String {
     let services = join_with_and(&supply.services);
     let tag = &supply.tag;
     let receivers = fleet.names(&supply.receivers);
 
-    match &supply.origin {
-        Origin::Build { host, reason } => {
+    match &supply.supplier {
+        Supplier::Build { host, reason } => {
             let others = &supply.receivers - &Nodes::from([*host]);
             let transfer = if others.is_empty() {
                 String::new()
@@ -41,14 +41,14 @@ fn origin(supply: &Supply, fleet: &Fleet) -> String {
                 cause(*reason)
             )
         }
-        Origin::Pull(_) => match &supply.job {
+        Supplier::Pull(_) => match &supply.job {
             Some(job) => format!(
                 "{receivers} will get the latest {tag}. If it cannot be pulled, it will be built on {}.",
                 fleet.name(job.host)
             ),
             None => format!("{receivers} will get the latest {tag}."),
         },
-        Origin::Existing { host, .. } => {
+        Supplier::Existing { host, .. } => {
             format!("{receivers} will get the version of {tag} that {} has.", fleet.name(*host))
         }
     }

@@ -34,13 +34,13 @@ struct Loaded {
 }
 
 /// The files that a dry run sees in place of the host's own.
-type Staged = BTreeMap<String, Vec<u8>>;
+type NewFiles = BTreeMap<String, Vec<u8>>;
 
 impl Host {
     pub(super) fn read_compose(&self, request: &Request) -> Option<Response> {
         Some(match request {
             Request::ReadConfiguration(request) => self
-                .load(&request.invocation, &Staged::new())
+                .load(&request.invocation, &NewFiles::new())
                 .and_then(|loaded| respond(self.document(&loaded).to_string())),
             Request::DryRun(request) => respond(match self.dry_run(request) {
                 Ok(events) => DryRunResult::Events(events),
@@ -69,7 +69,7 @@ impl Host {
 
     /// Runs `docker compose up --detach`, which provides its own images.
     pub(crate) fn plain_up(&mut self, registry: &Registry) -> anyhow::Result<()> {
-        let loaded = self.load(&Invocation::default(), &Staged::new())?;
+        let loaded = self.load(&Invocation::default(), &NewFiles::new())?;
         for service in &loaded.definition.services {
             if loaded.elsewhere.contains(&service.name) || self.image(&service.tag).is_some() {
                 continue;
@@ -97,8 +97,8 @@ impl Host {
         self.network = None;
     }
 
-    fn load(&self, invocation: &Invocation, staged: &Staged) -> anyhow::Result<Loaded> {
-        let read = |name: &str| match staged.get(name) {
+    fn load(&self, invocation: &Invocation, new_files: &NewFiles) -> anyhow::Result<Loaded> {
+        let read = |name: &str| match new_files.get(name) {
             Some(bytes) => str::from_utf8(bytes).ok(),
             None => self.text(name).map(String::as_str),
         };
@@ -141,7 +141,7 @@ impl Host {
     }
 
     fn dry_run(&self, request: &DryRun) -> anyhow::Result<String> {
-        let loaded = self.load(&request.invocation, &request.staged)?;
+        let loaded = self.load(&request.invocation, &request.new_files)?;
         let mut replaced = BTreeSet::new();
         let mut events = String::new();
         for service in loaded.selected(&request.services) {
@@ -171,7 +171,7 @@ impl Host {
     }
 
     fn up(&mut self, request: &Up, extent: Extent) -> anyhow::Result<()> {
-        let loaded = self.load(&request.invocation, &Staged::new())?;
+        let loaded = self.load(&request.invocation, &NewFiles::new())?;
         let id = self.next_serial();
         let network = *self.network.get_or_insert(Network { id, driver: loaded.driver });
         ensure!(network.driver == loaded.driver, "the network has another driver");

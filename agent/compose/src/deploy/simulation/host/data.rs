@@ -38,7 +38,7 @@ impl Host {
             Request::MeasureData(request) => {
                 self.existing(&request.path).and_then(|_| respond(4096))
             }
-            Request::FingerprintData(request) => {
+            Request::OutlineData(request) => {
                 respond(self.data.get(&request.path).map(digest).unwrap_or_default())
             }
             Request::DigestData(request) => {

@@ -92,8 +92,8 @@ impl Host {
     }
 
     fn mark_written(&mut self) {
-        if let Some(fingerprint) = &mut self.copies.outdated {
-            fingerprint.clear();
+        if let Some(outline) = &mut self.copies.outdated {
+            outline.clear();
         }
     }
 

@@ -1,10 +1,10 @@
 //! Shows Compose other versions of some files at their real paths, without changing the directory.
 //!
 //! Compose hashes absolute paths, so it cannot read a copy elsewhere. It therefore runs in a container
-//! that mounts a *stage* over the project's directory. The stage has the new files, and refers to
+//! that mounts a *preview* over the project's directory. The preview has the new files, and refers to
 //! everything else without copying it:
 //!
-//! | Entry of the live directory | In the stage |
+//! | Entry of the live directory | In the preview |
 //! |---|---|
 //! | File | A link into a second mount of the live directory |
 //! | Directory | A mount, so that the relative links below it keep their targets |
@@ -26,8 +26,8 @@ use crate::operations::{
     step::Host,
 };
 
-pub(super) struct Stage {
-    /// A private directory, because the staged files can have passwords.
+pub(super) struct Preview {
+    /// A private directory, because the new files can have passwords.
     temporary: TempDir,
     /// The project's directory, without links.
     live: PathBuf,
@@ -39,7 +39,7 @@ struct Mount {
     target: PathBuf,
 }
 
-impl Stage {
+impl Preview {
     pub(super) fn create(
         directory: &str,
         files: &BTreeMap<String, Vec<u8>>,
@@ -47,33 +47,33 @@ impl Stage {
         let live =
             fs::canonicalize(directory).with_context(|| format!("cannot find {directory}"))?;
         let temporary = tempfile::Builder::new()
-            .prefix("weft-stage-")
+            .prefix("weft-preview-")
             .permissions(fs::Permissions::from_mode(0o700))
             .tempdir_in(std::env::temp_dir().canonicalize()?)?;
-        let mut stage = Self { temporary, live, mounts: Vec::new() };
+        let mut preview = Self { temporary, live, mounts: Vec::new() };
 
-        fs::create_dir(stage.second_mount())?;
-        stage.mounts.push(Mount { source: stage.root(), target: stage.live.clone() });
-        stage.mounts.push(Mount { source: stage.live.clone(), target: stage.second_mount() });
+        fs::create_dir(preview.second_mount())?;
+        preview.mounts.push(Mount { source: preview.root(), target: preview.live.clone() });
+        preview.mounts.push(Mount { source: preview.live.clone(), target: preview.second_mount() });
 
         let mut parents = BTreeSet::new();
         for (name, content) in files {
             let path = relative(name)?;
-            let staged = stage.root().join(&path);
-            fs::create_dir_all(staged.with_file_name(""))?;
-            fs::write(staged, content)?;
+            let shown = preview.root().join(&path);
+            fs::create_dir_all(shown.with_file_name(""))?;
+            fs::write(shown, content)?;
             parents.extend(path.ancestors().skip(1).map(Path::to_owned));
         }
 
         for parent in parents {
-            stage
+            preview
                 .mirror(&parent)
-                .with_context(|| format!("cannot read {}", stage.live.join(&parent).display()))?;
+                .with_context(|| format!("cannot read {}", preview.live.join(&parent).display()))?;
         }
-        Ok(stage)
+        Ok(preview)
     }
 
-    /// Returns the command that runs `compose` on this stage, with the same user and environment.
+    /// Returns the command that runs `compose` on this preview, with the same user and environment.
     pub(super) fn enclose(&self, compose: &Command, host: &Host) -> anyhow::Result<Command> {
         let launch = self.temporary.path().join("launch.json");
         fs::write(&launch, serde_json::to_vec(&Launch::of(compose)?)?)?;
@@ -91,7 +91,7 @@ impl Stage {
         Ok(container)
     }
 
-    /// Adds the entries of a live `directory` that the stage lacks.
+    /// Adds the entries of a live `directory` that the preview lacks.
     fn mirror(&mut self, directory: &Path) -> anyhow::Result<()> {
         if !self.live.join(directory).is_dir() {
             return Ok(());
@@ -105,26 +105,26 @@ impl Stage {
         for entry in fs::read_dir(&real)? {
             let entry = entry?;
             let path = directory.join(entry.file_name());
-            let staged = self.root().join(&path);
-            if staged.exists() {
+            let shown = self.root().join(&path);
+            if shown.exists() {
                 continue;
             }
 
             let kind = entry.file_type()?;
             if kind.is_symlink() {
-                symlink(fs::read_link(entry.path())?, staged)?;
+                symlink(fs::read_link(entry.path())?, shown)?;
             } else if kind.is_dir() && entry.path().to_str().is_some() {
-                fs::create_dir(staged)?;
+                fs::create_dir(shown)?;
                 self.mounts.push(Mount { source: entry.path(), target: self.live.join(path) });
             } else {
-                symlink(visible.join(entry.file_name()), staged)?;
+                symlink(visible.join(entry.file_name()), shown)?;
             }
         }
         Ok(())
     }
 
     fn root(&self) -> PathBuf {
-        self.temporary.path().join("stage")
+        self.temporary.path().join("preview")
     }
 
     fn second_mount(&self) -> PathBuf {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stage_refers_to_everything_that_it_does_not_replace() {
+    fn preview_refers_to_everything_that_it_does_not_replace() {
         let live = tempfile::tempdir().unwrap();
         for directory in ["data", "env"] {
             fs::create_dir(live.path().join(directory)).unwrap();
@@ -178,14 +178,14 @@ mod tests {
         symlink("../shared.env", live.path().join(".env")).unwrap();
         let files = [("./env/web".into(), b"new".into()), ("new/file".into(), b"new".into())];
 
-        let stage = Stage::create(live.path().to_str().unwrap(), &files.into()).unwrap();
+        let preview = Preview::create(live.path().to_str().unwrap(), &files.into()).unwrap();
 
-        let target = |name| fs::read_link(stage.root().join(name)).unwrap();
-        assert_eq!(fs::read(stage.root().join("env/web")).unwrap(), b"new");
+        let target = |name| fs::read_link(preview.root().join(name)).unwrap();
+        assert_eq!(fs::read(preview.root().join("env/web")).unwrap(), b"new");
         assert_eq!(fs::read(live.path().join("env/web")).unwrap(), b"old");
-        assert_eq!(target("env/db"), stage.second_mount().join("env/db"));
+        assert_eq!(target("env/db"), preview.second_mount().join("env/db"));
         assert_eq!(target(".env"), Path::new("../shared.env"));
-        assert_eq!(stage.mounts[2].target, stage.live.join("data"));
+        assert_eq!(preview.mounts[2].target, preview.live.join("data"));
         assert!(!live.path().join("new").exists());
     }
 

@@ -132,7 +132,9 @@ impl Upgrade {
         }))?;
 
         if versions.is_upgrade_from_previous(&version) {
-            encryption::announce(agent).await?;
+            encryption::announce_upgrade(agent).await?;
+        } else if versions.is_rollback_to_previous(&version) {
+            encryption::announce_rollback(agent).await?;
         }
 
         let ignored = self.ignored(&skipped, &baseline);

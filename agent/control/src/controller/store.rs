@@ -4,7 +4,7 @@
 //! only from the [`Durable`] copy, so a crash cannot lose a change that peers or the kernel have
 //! seen.
 //!
-//! [FlowReport](Store::observe), such as check results, take effect without waiting for the disk,
+//! [Observations](Store::observe), such as check results, take effect without waiting for the disk,
 //! because clients must leave a failed backend even if its host's disk is full or hangs. Losing one
 //! in a crash is harmless, because the restarted agent observes it again.
 

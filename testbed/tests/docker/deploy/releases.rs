@@ -249,7 +249,7 @@ fn no_drain_outlasts_the_next_deployment() -> anyhow::Result<()> {
 
     // Without the edit, the drained container stays.
     site.sh(1, "rm .env")?;
-    site.sh(2, "rm .env; weft compose deploy")?;
+    site.sh(2, "weft compose deploy")?;
     eventually(TIMEOUT, "the drain has ended", || {
         ensure!(!is_drained());
         Ok(())

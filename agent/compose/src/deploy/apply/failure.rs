@@ -33,15 +33,15 @@ struct Relocation {
 fn relocations(deployment: &Deployment<'_>) -> BTreeMap<String, Relocation> {
     let placement = deployment.release.placement;
     let fleet = &deployment.release.facts.fleet;
-    let history = &fleet.local().deployment.history;
+    let mut earlier = fleet.local().deployment.history.iter().chain([&deployment.overrides.hint]);
+    let previous = earlier.rfind(|services| **services != placement.record.services);
 
     let mut relocations = BTreeMap::new();
     for (service, hosts) in
         placement.record.services.iter().filter(|(name, _)| placement.is_named(name))
     {
-        let previous = history.iter().rev().nth(1).and_then(|services| services.get(service));
-        if let Some(former) = previous.filter(|former| former.iter().all(|id| fleet.is_member(*id)))
-        {
+        let former = previous.and_then(|services| services.get(service));
+        if let Some(former) = former.filter(|former| former.iter().all(|id| fleet.is_member(*id))) {
             let relocation =
                 Relocation { former_hosts: fleet.sorted_names(former), new_hosts: hosts - former };
             relocations.insert(service.clone(), relocation);

@@ -137,7 +137,6 @@ impl Demands<'_> {
         items
             .filter(|surveyed| {
                 surveyed.plan.has(here, |action| matches!(action, Action::HandOver(_)))
-                    && surveyed.plan.has(here, |action| action == Action::Retire)
             })
             .map(|surveyed| &surveyed.places[&here].path)
             .collect()

@@ -45,7 +45,8 @@ impl Leaks {
     }
 }
 
-/// Fails if a move would leave this directory without sources of the group's image.
+/// Fails if sources of the group's image would move as data. This directory would then lose them, or
+/// keep a copy whose edits never reach the service.
 pub(super) fn check_sources_stay(group: &Group<'_>) -> Result<(), Refusal> {
     let mut mounts = group.build().into_iter().flat_map(|build| &build.mounted_sources);
     match mounts.find(|mount| group.situation.leaving.covers(mount)) {

@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
-use crate::read::record::Record;
 use serde::{Deserialize, Serialize};
+
+use crate::read::record::Record;
 
 /// A way in which a project behaves differently on weft or on several hosts, with its remedy.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -26,6 +27,8 @@ pub(crate) enum Relevance {
     Always,
     /// Always, and the services cannot reach each other.
     Disconnected,
+    /// Always, and a label of the service does not open its ports.
+    Unpublished,
     /// If the services have different hosts, because they then cannot reach each other.
     IfSeparated,
     /// Never, because it is general, or because the plan says the same more exactly.
@@ -66,7 +69,8 @@ impl Advice {
 
     /// Returns whether the plan for the placement `record` shows this advice.
     pub(crate) fn applies_to(&self, record: &Record) -> bool {
-        self.relevance == Relevance::Always || self.cuts_traffic(record)
+        matches!(self.relevance, Relevance::Always | Relevance::Unpublished)
+            || self.cuts_traffic(record)
     }
 
     /// Returns whether this advice means that services cannot reach each other with `record`.
@@ -75,7 +79,7 @@ impl Advice {
         match self.relevance {
             Relevance::Disconnected => true,
             Relevance::IfSeparated => hosts.iter().any(|other| *other != hosts[0]),
-            Relevance::Always | Relevance::Never => false,
+            Relevance::Always | Relevance::Unpublished | Relevance::Never => false,
         }
     }
 }

@@ -36,7 +36,8 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
                 advice.extend(suggest_label(name, service, networks[0], state));
             }
         }
-        advice.extend(forbidden_label(name, service, &networks, state));
+        let forbidden = forbidden_label(name, service, &networks, state);
+        advice.extend(forbidden.map(|advice| advice.relevant(Relevance::Unpublished)));
         advice.extend(traefik::check(project, name, state));
 
         if refuses_ipv6(project, service, state) {

@@ -138,7 +138,7 @@ impl Container {
         }
     }
 
-    fn label(&self, key: &str) -> &str {
+    pub(crate) fn label(&self, key: &str) -> &str {
         self.labels.get(key).map_or("", String::as_str)
     }
 }

@@ -1,9 +1,8 @@
 //! The plan of a whole deployment.
 
-use crate::deploy::facts::container::Container;
-use anyhow::bail;
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::bail;
 use weft_model::NodeId;
 
 use super::{
@@ -18,7 +17,7 @@ use super::{
     units::{self, ImageChanges},
 };
 use crate::{
-    deploy::facts::{Facts, records::Slot, source::Finding},
+    deploy::facts::{Facts, container::Container, records::Slot, source::Finding},
     place::placement::Placement,
     review::advice::Advice,
 };
@@ -91,8 +90,10 @@ impl<'a> Deployment<'a> {
 
     /// Returns the effect that needs the operator's consent, if there is one.
     pub(crate) fn needs_consent(&self) -> Option<&'static str> {
-        let breaks_connection =
-            self.advice.iter().any(|advice| hazards::breaks_connection(advice, &self.release));
+        let breaks_connection = self.advice.iter().any(|advice| {
+            hazards::breaks_connection(advice, &self.release)
+                || hazards::closes_ports(advice, &self.release)
+        });
         if self.moves_data() {
             Some("move data")
         } else if self.release.images.endangers_data() {

@@ -14,6 +14,7 @@ mod space;
 use std::fmt;
 
 use anyhow::{anyhow, bail};
+use weft_control::services::labels::PUBLISH;
 use weft_shell::command;
 use weft_terminal::output::join_with_and;
 
@@ -21,11 +22,14 @@ use super::{
     data::planner::Action, externals, placement::advice_as_error, release::Release, unit::Unit,
 };
 use crate::{
-    deploy::facts::{Facts, container::Container, fleet::Fleet, host::Host},
-    review::{advice::Advice, swarm},
+    deploy::facts::{Facts, claims::Claims, container::Container, fleet::Fleet, host::Host},
+    review::{
+        advice::{Advice, Relevance},
+        swarm,
+    },
 };
 
-/// A risk that needs the same consent as a move of data.
+/// A risk that the operator may intend. It usually needs the same consent as a move of data.
 #[derive(Eq, PartialEq)]
 pub(crate) struct Hazard {
     pub(crate) problem: String,
@@ -87,6 +91,26 @@ pub(crate) fn breaks_connection(advice: &Advice, release: &Release<'_>) -> bool 
         placement.is_moved(service) && release.baseline.running.contains(service)
     };
     advice.cuts_traffic(&placement.record) && advice.services.iter().any(is_moving)
+}
+
+/// Returns whether `advice` describes a new label that opens no port, and that replaces the ports of
+/// a running container.
+pub(crate) fn closes_ports(advice: &Advice, release: &Release<'_>) -> bool {
+    let loses_ports = |name: &String, container: &Container| {
+        let service = &release.placement.layout.project.services[name];
+        let old_label = container.label(PUBLISH);
+        let new_label = service.labels.get(PUBLISH).map_or("", String::as_str);
+        let has_fewer_ports = Claims::of(service).ports.len() < container.claims.ports.len();
+        container.is_running()
+            && (has_fewer_ports || (!old_label.is_empty() && old_label != new_label))
+    };
+
+    let mut updated = advice.services.iter().filter(|name| release.workload.scope.updates(name));
+    advice.relevance == Relevance::Unpublished
+        && updated.any(|name| {
+            let hosts = release.facts.fleet.hosts.values();
+            hosts.flat_map(|host| host.containers_of(name)).any(|old| loses_ports(name, old))
+        })
 }
 
 /// Fails if data would move between hosts whose Docker maps users differently. Its numeric owners

@@ -1,6 +1,6 @@
 //! Every reason for which a deployment needs the operator's consent.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::recording::{REMOVED, Recording, bind, publishing};
 
@@ -126,6 +126,29 @@ fn network_that_cannot_reach_the_new_host() {
     Recording::first()
         .edit("/review/findings", json!([{"advice": advice, "relevance": "Disconnected"}]))
         .risks("problem: network shop_default cannot use a relay");
+}
+
+#[test]
+fn label_that_replaces_a_port_and_opens_none() {
+    let advice = json!({
+        "severity": "problem", "id": "published-port", "services": ["web"],
+        "problem": "the label opens no port", "remedy": "allow it",
+    });
+    let with_label = || {
+        Recording::unchanged()
+            .service("web", json!({"labels": {"weft.publish": "80"}}))
+            .edit("/review/findings", json!([{"advice": advice, "relevance": "Unpublished"}]))
+    };
+    let after = |old: Value| with_label().container("h2", "shop/web", old);
+    let old_label = |ports: &str| json!({"Config": {"Labels": {"weft.publish": ports}}});
+    let old_port =
+        json!({"HostConfig": {"PortBindings": {"80/tcp": [{"HostIp": "", "HostPort": "80"}]}}});
+
+    after(old_port).risks("problem: the label opens no port");
+    after(old_label("81")).risks("problem: the label opens no port");
+    // These close no port that is open now.
+    assert_eq!(after(old_label("80")).plan().unwrap().consent, None);
+    assert_eq!(with_label().plan().unwrap().consent, None);
 }
 
 #[test]

@@ -191,17 +191,15 @@ impl<'r, 'a> Rollout<'r, 'a> {
 
             let obstacles = unit.obstacles.iter().map(|other| &self.units[*other]);
             let mut endpoints = BTreeSet::new();
-            for stopping in obstacles.chain([unit]) {
-                if stopping.task.is_some_and(|task| task.stops()) {
-                    endpoints.extend(backends.drainable(
-                        unit.host,
-                        &stopping.service,
-                        stopping.container.as_deref(),
-                    ));
+            for stopping in
+                obstacles.chain([unit]).filter(|unit| unit.task.is_some_and(Task::stops))
+            {
+                let drainable =
+                    backends.drainable(unit.host, &stopping.service, stopping.container.as_deref());
+                if !drainable.is_empty() {
+                    report(&host.name, &format!("draining {}", stopping.service));
                 }
-            }
-            if !endpoints.is_empty() {
-                report(&host.name, &format!("draining {}", unit.service));
+                endpoints.extend(drainable);
             }
             self.draining = Some((index, Drain::begin(agent, host, endpoints).await?));
         }

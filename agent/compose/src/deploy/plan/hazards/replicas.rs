@@ -27,13 +27,20 @@ pub(crate) fn split_data(release: &Release<'_>) -> Vec<Hazard> {
 
         let shares_all = !items.is_empty() && items.iter().all(|item| is_shared(item, hosts));
         if hosts.len() > former_hosts.len() && !shares_all && !placement.is_dormant(name) {
+            let mut remedy = String::from(
+                "Name one host, or label the service `weft.replicated: \"true\"` if that is intended.",
+            );
+            let mounts = &placement.layout.project.services[name].volumes;
+            if let Some(mount) = mounts.iter().find(|mount| mount.is_bind() && !mount.read_only) {
+                remedy += &format!(" If it only reads {}, add :ro to that mount.", mount.target);
+            }
+
             hazards.push(Hazard {
                 problem: format!(
                     "{name} will have separate data on each of {}, and its clients reach any of them.",
                     release.facts.fleet.names(hosts)
                 ),
-                remedy: "Name one host, or label the service `weft.replicated: \"true\"` if that is intended."
-                    .into(),
+                remedy,
                 needs_consent: true,
             });
         }

@@ -114,11 +114,14 @@ fn describe_exposures(
     }
     if exposures.iter().any(|exposure| matches!(exposure, Exposure::Data(_))) {
         text += "\nIn a writable mount, a file is data unless Git tracks it. If a path below is a \
-                 source, add it to Git, or add :ro to its mount.";
+                 source, run `git add` on it or add :ro to its mount, and do not ignore it.";
     }
 
     for (file, lines) in lines {
-        text += &format!("\nAdd these lines to {}:", shown(file, workspace).display());
+        text += &format!(
+            "\nFor the data and secrets, add these lines to {}:",
+            shown(file, workspace).display()
+        );
         text.extend(lines.iter().map(|line| format!("\n  {line}")));
     }
     text
@@ -148,6 +151,6 @@ mod tests {
 
         assert!(text.contains("`git add './app/my code'`"), "{text}");
         assert!(text.contains("Create /srv/other/.dockerignore"), "{text}");
-        assert!(text.ends_with("Add these lines to ./.dockerignore:\n  data\n  db.key"), "{text}");
+        assert!(text.ends_with("add these lines to ./.dockerignore:\n  data\n  db.key"), "{text}");
     }
 }

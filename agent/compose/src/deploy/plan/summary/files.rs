@@ -91,7 +91,7 @@ fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
     if !update.withheld.is_empty() {
         sections.risks.push(format!(
             "{name} will not get {}, because a service there can write the whole directory.",
-            update.withheld.describe()
+            update.withheld.outermost().describe()
         ));
     }
 

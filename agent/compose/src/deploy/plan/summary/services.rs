@@ -87,6 +87,7 @@ impl Services<'_> {
                 .extend(self.gap_of_move(name).or_else(|| self.gap_of_restart(name)));
             sections.risks.extend(self.stale_addresses(name));
         }
+        sections.interruptions.extend(self.gaps_of_takeovers());
     }
 
     /// Returns the services of which containers start on the host, unless a restart explains that.
@@ -188,6 +189,26 @@ impl Services<'_> {
         (leaves_all && !is_copied && must_leave_first(service)).then(|| {
             format!("{name} will stop before it starts on its new host, because it {cause}.")
         })
+    }
+
+    /// Describes each service that must leave a host before another can start, as after a rename.
+    fn gaps_of_takeovers(&self) -> Vec<String> {
+        let units = &self.deployment.units;
+        let mut takeovers: BTreeMap<_, Nodes> = BTreeMap::new();
+        for unit in units {
+            let holders = unit.obstacles.iter().map(|index| &units[*index]);
+            for holder in holders.filter(|holder| holder.is_leaving()) {
+                takeovers.entry((&holder.service, &unit.service)).or_default().insert(unit.host);
+            }
+        }
+
+        let sentence = |((holder, successor), hosts)| {
+            format!(
+                "{holder} will stop on {} before {successor} starts there.",
+                self.fleet.names(&hosts)
+            )
+        };
+        takeovers.into_iter().map(sentence).collect()
     }
 
     fn gap_of_restart(&self, name: &str) -> Option<String> {

@@ -169,7 +169,16 @@ fn port_of_an_orphan() {
         "web cannot start on h2, where old has the port 80/tcp; the project no longer has that \
          service, so add --remove-orphans",
     );
-    with_orphan().edit("/options/removes_orphans", json!(true)).plan().unwrap();
+
+    let replaced =
+        json!([{"services": ["web"], "result": {"Events": " Container shop-web-1 Recreate"}}]);
+    let plan = with_orphan()
+        .edit("/options/removes_orphans", json!(true))
+        .edit("/fleet/hosts/@h2/readings/dry_runs", replaced)
+        .plan()
+        .unwrap()
+        .text;
+    assert!(plan.contains("old will stop on h2 before web starts there."), "{plan}");
 }
 
 #[test]

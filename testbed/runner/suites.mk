@@ -12,6 +12,8 @@
 RELEASE_SUITES :=
 NIGHTLY_SUITES :=
 SUITE = testbed/runner/suite
+# For tests that wait more than they compute. Four labs with Docker keep two cores busy.
+IN_PARALLEL = --test-threads 4
 RANDOMISED = target/debug/weft-randomised
 SEED := $(shell shuf -i 1-1000000000 -n 1 2>/dev/null)
 
@@ -32,8 +34,8 @@ RELEASE_SUITES += test-upgrade
 test-upgrade.reads = $(call tests,compat docker) docs/*/docker.md
 test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	@deploy/deps.sh ssh
-	$(WITH_PREVIOUS) $(SUITE) 'ignored($@) & test(rolling_upgrade)'
-	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@) - test(rolling_upgrade)'
+	$(WITH_PREVIOUS) $(SUITE) 'ignored($@) & test(rolling_upgrade)' $(IN_PARALLEL)
+	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@) - test(rolling_upgrade)' $(IN_PARALLEL)
 
 RELEASE_SUITES += test-dashboard
 test-dashboard.reads = $(call tests,operator)
@@ -63,7 +65,7 @@ RELEASE_SUITES += test-recipes
 test-recipes.reads = $(call tests,services) docs/guides/ingress.md docs/guides/nat-and-vpns.md docs/reference/proxies.md \
 	docs/guides/health-checks.md
 test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
-	WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@)'
+	WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 RELEASE_SUITES += test-tutorial
 test-tutorial.reads = $(call tests,services) $(TUTORIAL) docs/guides/ingress.md docs/guides/backup-and-recovery.md \
@@ -72,7 +74,7 @@ test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and 
 	@deploy/deps.sh packages
 	testbed/programs/systemd-tree target/systemd
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd \
-	$(SUITE) 'ignored($@)'
+	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 record-facts: deps engine-deps application-deps current-programs lab-build ## Record the deployments from which cargo test plans
 	@deploy/deps.sh ssh
@@ -84,7 +86,7 @@ test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-st
 test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and a sample of interruptions; SEED=... repeats a run
 	@deploy/deps.sh ssh registry web
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
-	$(SUITE) 'ignored($@)'
+	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 RELEASE_SUITES += test-firewalls
 test-firewalls.reads = $(call tests,operator)
@@ -92,7 +94,7 @@ test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, 
 	testbed/programs/firewalls-tree target/firewalls
 	$(WITH_PREVIOUS) \
 	WEFT_FIREWALLS=$(CURDIR)/target/firewalls WEFT_PROGRAMS=$(PROGRAMS) \
-	$(SUITE) 'ignored($@) | binary(operator) & test(firewalls::)'
+	$(SUITE) 'ignored($@) | binary(operator) & test(firewalls::)' $(IN_PARALLEL)
 
 RELEASE_SUITES += test-systemd
 test-systemd.reads = $(call tests,operator) docs/guides/upgrades.md
@@ -102,7 +104,7 @@ test-systemd: deps engine-deps current-programs lab-build ## Test the main featu
 	testbed/programs/firewalls-tree target/firewalls
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd WEFT_FIREWALLS=$(CURDIR)/target/firewalls \
-	$(SUITE) 'ignored($@)'
+	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 RELEASE_SUITES += test-profiles
 test-profiles.reads = $(call tests,services) testbed/platforms/* $(TUTORIAL) docs/guides/ingress.md
@@ -111,7 +113,7 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 	testbed/platforms/profile-tree target/platforms ubuntu-like
 	testbed/platforms/profile-tree target/platforms rhel-like
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms \
-	$(SUITE) 'ignored($@)'
+	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 RELEASE_SUITES += dist
 dist.reads = deploy/build-static.sh CHANGELOG.md
@@ -132,7 +134,7 @@ test-install: deps engine-deps lab-build ## Test the release packages and cargo 
 	$(IS_INSTALLED)
 	testbed/programs/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_INSTALLED=$(CURDIR)/target/installed \
-	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd $(SUITE) 'ignored($@)'
+	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd $(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 # Every night.
 

@@ -67,7 +67,8 @@ use crate::{
 ///
 /// Builds the images whose sources have changed, gives each host the files and images that its services
 /// need, and replaces each service one host at a time. A broken release stops at the first. The command
-/// moves only the services that you name with --place, and deletes no data.
+/// moves only the services that you name with --place, and those that must share their host. It deletes
+/// no data.
 ///
 /// The SSH user must be able to run docker, directly or through sudo without a password.
 #[derive(Args, Debug)]
@@ -81,14 +82,15 @@ pub(super) struct Deploy {
     services: Vec<String>,
     #[command(flatten)]
     project_options: ProjectOptions,
-    /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are,
-    /// and new ones run on this host
+    /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are
+    /// unless they must share its host, and new ones run on this host
     #[arg(long, value_name = "SERVICE=HOSTS")]
     place: Vec<Request>,
     /// Pull the latest images, and build on the latest base images
     #[arg(long)]
     pull: bool,
-    /// Do not ask. Without a terminal, moving data or breaking a connection needs this option
+    /// Do not ask. Without a terminal, you need this option to move data, to change its version or to
+    /// accept a loss
     #[arg(long)]
     force: bool,
     /// Check the hosts, and show the plan without changing anything

@@ -82,11 +82,11 @@ impl Files {
         );
         ensure!(
             !has_only_podman(),
-            "--write supports only Docker; omit it to list the changes for Podman"
+            "only Docker can run a placement; `weft compose check` lists the changes for Podman"
         );
         ensure!(
             !program.is_piped(),
-            "--write cannot use standard input, because each host needs the file"
+            "the Compose file cannot come from standard input, because each host needs it"
         );
 
         let mut files = Self::find(program)?.context(

@@ -41,7 +41,8 @@ const SEPARATOR_PROBE: &str = "{services: {probe: {build: .}}}";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ProjectOptions {
-    /// Compose file, or - for standard input. Repeat it for overrides (default: as for Compose)
+    /// Compose file. Repeat it for overrides. Only `weft compose check` takes - for standard input
+    /// (default: as for Compose)
     #[arg(long, short, value_name = "FILE")]
     pub(crate) file: Vec<PathBuf>,
     /// Project name (default: as for Compose)

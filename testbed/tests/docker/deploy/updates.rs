@@ -57,7 +57,7 @@ fn update_respects_each_host() -> anyhow::Result<()> {
   web: {{{IDLE}, environment: [COLOUR], volumes: ['./.env:/app/.env']}}
   tool: {{build: ., command: sleep 1000000, stop_signal: KILL, profiles: [tools]}}"
     ))?;
-    site.sh(1, "echo FROM weft-test >Dockerfile; echo COLOUR=red >.env; git init -q; mkdir conf; echo 1 >conf/a; touch old; git add conf old; docker compose --profile tools up -d")?;
+    site.sh(1, "echo FROM weft-test >Dockerfile; echo '*' >.dockerignore; echo COLOUR=red >.env; git init -q; mkdir conf; echo 1 >conf/a; touch old; git add conf old Dockerfile .dockerignore; docker compose --profile tools up -d")?;
     site.sh(1, "weft compose deploy --place web=h1,h2 --place tool=h2")?;
     site.expect_running(&["web", "tool web"])?;
 

@@ -64,8 +64,9 @@ pub(crate) fn transfer(
     session: &mut Session<'_>,
 ) -> anyhow::Result<Option<Item>> {
     let mut mover = Mover { deployment, outlines: BTreeMap::new(), has_committed: false };
-    let (copying, committing): (Vec<_>, Vec<_>) =
-        tasks(deployment).into_iter().partition(|task| task.action < Action::HandOver(Slot::Place));
+    let (copying, committing): (Vec<_>, Vec<_>) = item_steps(deployment)
+        .into_iter()
+        .partition(|item_step| item_step.action < Action::HandOver(Slot::Place));
 
     let copied =
         mover.run_all(&copying, session).and_then(|()| written_project_file(deployment, session));
@@ -88,7 +89,7 @@ pub(crate) fn transfer(
 }
 
 /// Stops the leaving services that can write a project file, and returns one that they have changed.
-/// A store may write its data only when it stops.
+/// A database may write its data only when it stops.
 fn written_project_file(
     deployment: &Deployment<'_>,
     session: &mut Session<'_>,
@@ -121,25 +122,25 @@ fn fence(deployment: &Deployment<'_>, session: &Session<'_>) -> anyhow::Result<(
     Ok(())
 }
 
-/// A step of one item's plan. Tasks run in their sort order: by action, then by host.
+/// A step of one item's plan. Steps run in their sort order: by action, then by host.
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
-struct Task {
+struct ItemStep {
     action: Action,
     host: NodeId,
     /// The index in the data plan's items.
     item: usize,
 }
 
-fn tasks(deployment: &Deployment<'_>) -> BTreeSet<Task> {
-    let mut tasks = BTreeSet::new();
+fn item_steps(deployment: &Deployment<'_>) -> BTreeSet<ItemStep> {
+    let mut item_steps = BTreeSet::new();
     for (item, surveyed) in deployment.release.data.items.iter().enumerate() {
-        tasks.extend(surveyed.plan.steps.iter().map(|step| Task {
+        item_steps.extend(surveyed.plan.steps.iter().map(|step| ItemStep {
             action: step.action,
             host: step.host,
             item,
         }));
     }
-    tasks
+    item_steps
 }
 
 /// Identifies one item's volume or path on one host.
@@ -159,12 +160,16 @@ struct Mover<'a> {
 }
 
 impl Mover<'_> {
-    /// Runs `tasks` in order. A host's record is saved once for each batch of tasks with the same
+    /// Runs `item_steps` in order. A host's record is saved once for each batch of steps with the same
     /// action.
-    fn run_all(&mut self, tasks: &[Task], session: &mut Session<'_>) -> anyhow::Result<()> {
-        for batch in tasks.chunk_by(|a, b| a.action == b.action && a.host == b.host) {
-            for task in batch {
-                self.run(*task, session)?;
+    fn run_all(
+        &mut self,
+        item_steps: &[ItemStep],
+        session: &mut Session<'_>,
+    ) -> anyhow::Result<()> {
+        for batch in item_steps.chunk_by(|a, b| a.action == b.action && a.host == b.host) {
+            for item_step in batch {
+                self.run(*item_step, session)?;
             }
 
             interrupt::check()?;
@@ -179,37 +184,40 @@ impl Mover<'_> {
         Ok(())
     }
 
-    /// Carries out one task. The caller then saves the host's record.
-    fn run(&mut self, task: Task, session: &mut Session<'_>) -> anyhow::Result<()> {
+    /// Carries out one step. The caller then saves the host's record.
+    fn run(&mut self, item_step: ItemStep, session: &mut Session<'_>) -> anyhow::Result<()> {
         let deployment = self.deployment;
-        let surveyed = &deployment.release.data.items[task.item];
+        let surveyed = &deployment.release.data.items[item_step.item];
         let item = &surveyed.item;
-        let host = session.host_mut(task.host);
+        let host = session.host_mut(item_step.host);
 
-        match task.action {
+        match item_step.action {
             Action::Block => step(host, &format!("creating a placeholder for {item}"), |host| {
                 block(deployment, host, surveyed)
             })?,
             Action::Adopt(slot) => adopt(host, surveyed, slot),
             Action::Stop => stop(host, &surveyed.usage)?,
             Action::Reject(slot) => step(host, &format!("marking {item} as old"), |host| {
-                self.give_up(host, task, slot)
+                self.give_up(host, item_step, slot)
             })?,
             Action::Receive { .. } => {
                 let mut transfers = deployment.release.data.transfers().into_iter();
-                let transfer = transfers
-                    .find(|transfer| transfer.to == task.host && transfer.item == task.item);
+                let transfer = transfers.find(|transfer| {
+                    transfer.to == item_step.host && transfer.item == item_step.item
+                });
                 self.receive(&transfer.expect("each such step has a transfer"), session)?;
             }
             Action::HandOver(slot) => {
-                step(host, &format!("handing over {item}"), |host| self.give_up(host, task, slot))?;
+                step(host, &format!("handing over {item}"), |host| {
+                    self.give_up(host, item_step, slot)
+                })?;
                 host.copies_mut(item).handover = Some(deployment.release.facts.id.clone());
             }
             Action::Accept => host.copies_mut(item).adopt(Slot::Incoming),
             Action::Forget => host.copies_mut(item).current = false,
-            Action::Retire => {
-                step(host, &format!("retiring {item}"), |host| retire(deployment, host, task.item))?
-            }
+            Action::Retire => step(host, &format!("retiring {item}"), |host| {
+                retire(deployment, host, item_step.item)
+            })?,
             Action::Unblock => {
                 step(host, &format!("removing the placeholder of {item}"), |host| {
                     unblock(host, surveyed)
@@ -303,8 +311,13 @@ impl Mover<'_> {
 
     /// Marks the host's copy in `slot` as old. Fails if one of the item's services is running again
     /// or the data has changed since it was copied, because the new writes would be lost.
-    fn give_up(&mut self, host: &mut LiveHost<'_>, task: Task, slot: Slot) -> anyhow::Result<()> {
-        let surveyed = &self.deployment.release.data.items[task.item];
+    fn give_up(
+        &mut self,
+        host: &mut LiveHost<'_>,
+        item_step: ItemStep,
+        slot: Slot,
+    ) -> anyhow::Result<()> {
+        let surveyed = &self.deployment.release.data.items[item_step.item];
         host.refresh()?;
         if let Some(container) =
             host.own_containers().find(|container| is_running_member(&surveyed.usage, container))
@@ -315,7 +328,7 @@ impl Mover<'_> {
             );
         }
 
-        let outline = self.check_unchanged(host, task.item)?;
+        let outline = self.check_unchanged(host, item_step.item)?;
         host.copies_mut(&surveyed.item).give_up(slot, outline);
         record_volume(host, surveyed);
         Ok(())

@@ -1,16 +1,18 @@
 //! Asks a host's own Compose which containers it would replace, with the files that it will have.
 
-use serde_json::{Map, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
 };
-use weft_executor::protocol::images::canonical_tag;
 
 use anyhow::Context as _;
+use serde_json::{Map, json};
 use weft_executor::{
     Connection,
-    protocol::compose::{Dependencies, DryRun, DryRunResult},
+    protocol::{
+        compose::{Dependencies, DryRun, DryRunResult},
+        images::canonical_tag,
+    },
 };
 
 use crate::deploy::{

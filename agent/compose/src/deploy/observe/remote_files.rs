@@ -15,7 +15,7 @@ use weft_model::NodeId;
 
 use crate::deploy::facts::{files::DescribedFiles, host::Host, records::FilesRecord};
 
-/// Returns the text of the host's record, if this host has a current copy of it.
+/// Returns the text of the host's record, if this host has cached that version.
 pub(super) fn cached_record(
     project: &str,
     host: NodeId,

@@ -1,6 +1,5 @@
 //! Reads the project with this host's Compose, and reviews it as it will run with the new override.
 
-use crate::review;
 use weft_api::client::Client;
 
 use super::workspace;
@@ -14,7 +13,7 @@ use crate::{
         placement::{Earlier, Placement},
     },
     read::{files::Files, host_state::HostState, program::Program},
-    review::advice::Level,
+    review::{self, advice::Level},
     write::{self, settings},
 };
 

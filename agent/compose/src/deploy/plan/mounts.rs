@@ -45,7 +45,7 @@ pub(crate) struct MountedFile {
     pub(crate) created: i64,
     pub(crate) changed: i64,
     /// Whether this deployment replaces the file.
-    pub(crate) is_incoming: bool,
+    pub(crate) will_be_replaced: bool,
 }
 
 /// The checksums of a config or secret that Compose copies into a container when it creates it.
@@ -197,7 +197,7 @@ impl Replica {
             _ => file.changed > self.started,
         };
 
-        if file.is_incoming || (has_changed && file.created > self.started) {
+        if file.will_be_replaced || (has_changed && file.created > self.started) {
             FileChange::Replaced
         } else if has_changed {
             FileChange::Written

@@ -199,9 +199,9 @@ impl Runner<'_, '_> {
             services: &services,
             container: self.units[indices[0]].container.clone(),
             is_quiet: task == Task::Rerun && indices.iter().all(is_routine),
-            has_current_dependencies: indices
+            has_updated_dependencies: indices
                 .iter()
-                .all(|index| self.has_current_dependencies(*index)),
+                .all(|index| self.has_updated_dependencies(*index)),
         };
 
         let host = self.session.host_mut(id);
@@ -212,7 +212,7 @@ impl Runner<'_, '_> {
     }
 
     /// Returns whether all that the unit depends on is up to date on its host.
-    fn has_current_dependencies(&self, index: usize) -> bool {
+    fn has_updated_dependencies(&self, index: usize) -> bool {
         let unit = &self.units[index];
         let needed = with_dependencies(self.project, [unit.service.clone()].into());
         let mut neighbours = self
@@ -237,7 +237,7 @@ struct Batch<'a> {
     /// The only container to restart, if a service has several.
     container: Option<String>,
     is_quiet: bool,
-    has_current_dependencies: bool,
+    has_updated_dependencies: bool,
 }
 
 impl Batch<'_> {
@@ -271,7 +271,7 @@ impl Batch<'_> {
 
         // An older Compose must see the dependencies when it creates a container, or the next `up`
         // would replace it again. That is harmless once they are up to date.
-        if host.hashes_dependencies() && self.has_current_dependencies {
+        if host.hashes_dependencies() && self.has_updated_dependencies {
             host.call(Up { dependencies: Dependencies::Included, starts: false, ..up.clone() })?;
             return host.call(Up { recreate: Recreate::Never, ..up });
         }

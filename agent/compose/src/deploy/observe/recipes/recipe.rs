@@ -53,16 +53,16 @@ impl Reader<'_> {
             return Ok(None);
         }
 
-        let mut draft = Draft::new(self, service);
-        draft
+        let mut partial = PartialRecipe::new(self, service);
+        partial
             .add_build(service)
             .with_context(|| format!("cannot read the sources of {service}, which are the files that .dockerignore does not list"))?;
-        Ok(Some(draft.finish(original_sources)))
+        Ok(Some(partial.finish(original_sources)))
     }
 }
 
 /// A recipe that is being read.
-struct Draft<'a> {
+struct PartialRecipe<'a> {
     reader: &'a Reader<'a>,
     recipe: Recipe,
     settings: Sha256,
@@ -73,7 +73,7 @@ struct Draft<'a> {
     stack: Vec<String>,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> PartialRecipe<'a> {
     fn new(reader: &'a Reader<'a>, service: &str) -> Self {
         let definition = &reader.view.project.document["services"][service];
         let recipe = Recipe {

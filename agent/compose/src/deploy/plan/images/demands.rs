@@ -7,7 +7,7 @@ use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     refusal::Refusal,
-    situation::{BaseBuild, Build, Demand, ImageUser, PullPolicy, Situation, Store},
+    situation::{BaseBuild, Build, Demand, ImageStore, ImageUser, PullPolicy, Situation},
 };
 use crate::{
     deploy::{
@@ -142,7 +142,7 @@ impl Demands<'_> {
             .collect()
     }
 
-    fn store(&self, host: &Host, tags: &BTreeSet<&str>) -> Store {
+    fn store(&self, host: &Host, tags: &BTreeSet<&str>) -> ImageStore {
         let project = &self.fleet.workspace.project;
         let mut containers: Vec<_> =
             host.containers.iter().filter(|container| container.has_run()).collect();
@@ -154,10 +154,10 @@ impl Demands<'_> {
 
         let images = &host.readings.images;
 
-        let mut store = Store {
+        let mut store = ImageStore {
             architecture: host.system.architecture.clone(),
             built: host.images.built.clone(),
-            ..Store::default()
+            ..ImageStore::default()
         };
         for container in containers {
             let service = container.belongs_to(project).then(|| container.service().to_owned());

@@ -8,7 +8,7 @@ use weft_model::{CollectTree as _, NodeId};
 use super::{
     Supplier,
     published::{self, Method},
-    situation::{Build, Demand, ImageUser, PullPolicy, Situation, Store},
+    situation::{Build, Demand, ImageStore, ImageUser, PullPolicy, Situation},
 };
 use crate::{deploy::facts::recipes::Exposure, read::record::Nodes};
 
@@ -73,7 +73,7 @@ impl<'a> Group<'a> {
         self.updated().map(|demand| demand.host).collect_tree()
     }
 
-    pub(crate) fn store(&self, host: NodeId) -> &'a Store {
+    pub(crate) fn store(&self, host: NodeId) -> &'a ImageStore {
         &self.situation.hosts[&host]
     }
 

@@ -14,7 +14,7 @@ use crate::deploy::facts::{
 pub(crate) struct Situation {
     pub(crate) project: String,
     pub(crate) here: NodeId,
-    pub(crate) hosts: BTreeMap<NodeId, Store>,
+    pub(crate) hosts: BTreeMap<NodeId, ImageStore>,
     pub(crate) demands: Vec<Demand>,
     /// The hosts of each service before the deployment.
     pub(crate) before: Assignment,
@@ -35,7 +35,7 @@ pub(crate) struct Situation {
 
 /// The images on one host.
 #[derive(Default)]
-pub(crate) struct Store {
+pub(crate) struct ImageStore {
     /// The host's architecture, such as `amd64`.
     pub(crate) architecture: String,
     pub(crate) tags: BTreeMap<String, Image>,
@@ -149,7 +149,7 @@ impl Situation {
     }
 }
 
-impl Store {
+impl ImageStore {
     pub(crate) fn containers_of<'a>(
         &'a self,
         service: &str,

@@ -1,7 +1,7 @@
 use weft_executor::{paths::Paths, protocol::images::Provenance};
 
 use super::{
-    situation::{BaseBuild, Build, Demand, ImageUser, PullPolicy, Store},
+    situation::{BaseBuild, Build, Demand, ImageStore, ImageUser, PullPolicy},
     *,
 };
 use crate::deploy::facts::recipes::{Exposure, Identity, IgnoreLine};
@@ -493,7 +493,7 @@ struct Site(Situation, Option<Identity>);
 
 impl Site {
     fn pulled() -> Self {
-        let store = || Store { architecture: "amd64".into(), ..Store::default() };
+        let store = || ImageStore { architecture: "amd64".into(), ..ImageStore::default() };
         let situation = Situation {
             project: "shop".into(),
             here: id(1),
@@ -515,7 +515,7 @@ impl Site {
         Self(Self::pulled().0, Some(Identity { sources: sources.into(), ..Identity::default() }))
     }
 
-    fn store(&mut self, host: u8) -> &mut Store {
+    fn store(&mut self, host: u8) -> &mut ImageStore {
         self.0.hosts.get_mut(&id(host)).unwrap()
     }
 

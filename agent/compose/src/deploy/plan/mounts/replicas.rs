@@ -127,7 +127,7 @@ impl HostMounts<'_> {
                 checksum: stamp.checksum.clone(),
                 created: stamp.created,
                 changed: stamp.changed,
-                is_incoming: has_kept_running && self.changes(&path),
+                will_be_replaced: has_kept_running && self.changes(&path),
                 path,
             });
         }

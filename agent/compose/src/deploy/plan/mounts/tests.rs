@@ -15,9 +15,9 @@ fn unchanged_container_stays() {
 #[test]
 fn file_that_changed_after_the_start_restarts_its_service() {
     let edited = MountedFile { changed: LATER, ..file("2") };
-    let incoming = MountedFile { is_incoming: true, ..file("1") };
+    let replaced = MountedFile { will_be_replaced: true, ..file("1") };
 
-    for file in [edited, incoming] {
+    for file in [edited, replaced] {
         assert!(web(file).must_reload(&MountsRecord::default()));
     }
 }
@@ -71,7 +71,7 @@ fn operators_change_to_a_writable_file_restarts_its_service() {
 #[test]
 fn directory_or_service_with_data_waits_for_the_operator() {
     let with_data =
-        Replica { may_restart: false, ..web(MountedFile { is_incoming: true, ..file("1") }) };
+        Replica { may_restart: false, ..web(MountedFile { will_be_replaced: true, ..file("1") }) };
     let with_directory =
         Replica { changed_directories: Paths::from_iter(["./conf.d"]), ..web(file("1")) };
 

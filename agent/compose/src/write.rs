@@ -12,6 +12,7 @@ pub(super) mod new_file;
 
 use anyhow::{Context as _, ensure};
 use weft_api::client::Client;
+use weft_storage::Draft;
 
 use self::{new_file::NewFile, settings::drops_links};
 use super::{
@@ -88,8 +89,8 @@ pub(crate) fn whole_project(
     Ok(Outcome { project, hosts, advice })
 }
 
-/// Loads drafts of the new files in Compose, and fails unless it applies them completely. Some
-/// releases silently ignore YAML tags, or every document after the first.
+/// Loads the new files in Compose, and fails unless it applies them completely. Some releases
+/// silently ignore YAML tags, or every document after the first.
 fn verify(
     program: &Program,
     files: &Files,
@@ -97,8 +98,10 @@ fn verify(
     record: &Record,
 ) -> anyhow::Result<()> {
     let failure = format!("cannot write {}", files.override_file()?.path.display());
-    let selection = NewFile::new(&files.selection()?, &text::selection(layout, record)).draft()?;
-    let trial = program.merging(&text::body(layout, record, &file_name(selection.path())));
+    let selection = NewFile::new(&files.selection()?, &text::selection(layout, record));
+    let draft = selection.is_changed().then(|| selection.draft()).transpose()?;
+    let path = draft.as_ref().map_or(selection.path.as_path(), Draft::path);
+    let trial = program.merging(&text::body(layout, record, &file_name(path)));
 
     let merged = trial.project().with_context(|| failure.clone())?;
     ensure!(

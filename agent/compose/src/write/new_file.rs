@@ -23,10 +23,13 @@ impl NewFile {
     /// Replaces the files whose content has changed. Writes all of them to temporary files first,
     /// so that a full disk leaves every original intact.
     pub(crate) fn write_all(files: &[Self]) -> Result<(), FileError> {
-        let changed =
-            files.iter().filter(|file| !read(&file.path).is_ok_and(|text| text == file.text));
+        let changed = files.iter().filter(|file| file.is_changed());
         let drafts = changed.map(Self::draft).collect::<Result<Vec<_>, _>>()?;
         drafts.into_iter().try_for_each(Draft::commit)
+    }
+
+    pub(crate) fn is_changed(&self) -> bool {
+        !read(&self.path).is_ok_and(|text| text == self.text)
     }
 
     /// Writes the text to a temporary file in the same directory.

@@ -93,6 +93,10 @@ async fn take_steps(
     // may already have written data.
     let result = roll_out(deployment, session, &staging, execution).await;
     let _shield = Shield::new();
+    if result.is_err() {
+        // The failed step may have changed containers. Its own error is the one to report.
+        let _ = session.refresh();
+    }
     let recorded = records::record_containers(deployment, session);
     result.and(recorded)?;
 

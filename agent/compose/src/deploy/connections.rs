@@ -46,15 +46,14 @@ pub(crate) trait Login: Sync {
 
     /// Returns the words with which the user can log in to another host, for a message.
     fn login_words(&self, member: &hosts::Host) -> anyhow::Result<Vec<String>>;
+}
 
-    /// Logs in to a member's host, and takes its lock. Fails with [`Busy`] if another command holds it.
-    fn open(&self, member: &hosts::Host) -> anyhow::Result<Connection> {
-        let connection = self.log_in(member)?;
-        match connection.call(Lock { wait: Duration::ZERO })? {
-            LockResult::Acquired => Ok(connection),
-            LockResult::Taken { project } => {
-                Err(Busy { host: member.name.clone(), project, connection }.into())
-            }
+/// Takes the lock of a member's host. Fails with [`Busy`] if another command holds it.
+pub(crate) fn lock(member: &hosts::Host, connection: Connection) -> anyhow::Result<Connection> {
+    match connection.call(Lock { wait: Duration::ZERO })? {
+        LockResult::Acquired => Ok(connection),
+        LockResult::Taken { project } => {
+            Err(Busy { host: member.name.clone(), project, connection }.into())
         }
     }
 }

@@ -43,10 +43,7 @@ pub(super) fn record_containers(
     session.on_each(|host| {
         let id = host.id;
         let is_placed = |service: &str| release.placement.record.places(service, id);
-        host.refresh()
-            .and_then(|()| {
-                attachment::record_volumes(release.placement.layout.project, is_placed, host)
-            })
+        attachment::record_volumes(release.placement.layout.project, is_placed, host)
             .with_context(|| failed(&host.name, "recording the volumes"))?;
         record_mounts(release, host)
             .with_context(|| failed(&host.name, "recording the mounted files"))

@@ -18,7 +18,7 @@ use weft_terminal::consent;
 use super::remote_files;
 use crate::{
     deploy::{
-        connections::{Connections, Login, in_parallel},
+        connections::{Connections, Login, in_parallel, lock},
         facts::{
             container::Container,
             fleet::Fleet,
@@ -74,12 +74,12 @@ pub(crate) fn connect(
     let batch_size = if consent::is_interactive() { 1 } else { MAX_PARALLEL_LOGINS };
     let mut logins = Vec::new();
     for batch in untried.chunks(batch_size) {
-        logins.extend(in_parallel(batch, |member| access.open(member)));
+        logins.extend(in_parallel(batch, |member| access.log_in(member)));
     }
 
     let results =
         in_parallel(untried.iter().zip(logins), |(member, connection)| -> anyhow::Result<_> {
-            let connection = connection?;
+            let connection = lock(member, connection?)?;
             Ok((inspect(access, member, &connection, &fleet.workspace, fleet.here)?, connection))
         });
     for (member, result) in untried.iter().zip(results) {
@@ -101,7 +101,7 @@ fn open(
     workspace: &Workspace,
     here: NodeId,
 ) -> anyhow::Result<(Host, Connection)> {
-    let connection = access.open(member)?;
+    let connection = lock(member, access.log_in(member)?)?;
     Ok((inspect(access, member, &connection, workspace, here)?, connection))
 }
 

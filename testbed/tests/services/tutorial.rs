@@ -69,8 +69,9 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
         site.sh(4, "[ $(weft node ls | grep -c alive) = 3 ]")
     })?;
     follow(&site, remove_first)?;
-    site.sh(4, "scp -r h2:news h2:monitoring .")?;
+    site.sh(4, "scp -r h2:news .")?;
     follow(&site, start)?;
+    follow(&site, &block_with("reference/monitoring.md", "scp -r")?)?;
     monitor_again(&site, 4)?;
     is_working(&site, [4, 2, 3])?;
     denies_other_connections(&site)?;

@@ -185,6 +185,8 @@ secrets: {{key: {{file: ./key}}}}"
 
     let original = "run this command in /var/lib/shop on h1";
     from_copy("--place worker=h3")?.refused(1, &["lacks ./key", original])?;
+    site.try_sh(3, "cp -a . ../fetched; cd ../fetched; weft compose deploy -p shop --dry-run --place worker=h3")?
+        .refused(1, &["lacks ./key", original])?;
     site.sh(2, "echo ENV A=1 >>Dockerfile")?;
     from_copy("")?.refused(1, &["sources from which web must be built", original])?;
     site.expect_running(&["worker", "web", "web"])?;

@@ -33,7 +33,7 @@ pub(crate) struct Directory {
     pub(crate) outside_links: Paths,
     /// Whether a deployment has created the directory.
     pub(crate) is_copy: bool,
-    /// The paths that some host needs, and that this copy lacks.
+    /// The paths that some host needs, and that this directory lacks although the original had them.
     pub(crate) lacking: Paths,
 
     /// The entries that at least one host gets.

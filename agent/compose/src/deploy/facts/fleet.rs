@@ -1,6 +1,6 @@
 //! The hosts of a deployment.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use serde::{Deserialize, Serialize};
 use weft_model::NodeId;
@@ -8,6 +8,7 @@ use weft_terminal::output::join_with_and;
 
 use super::{
     host::{Host, Readings},
+    records::Origin,
     workspace::Workspace,
 };
 use crate::read::record::Nodes;
@@ -25,6 +26,14 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
+    /// Returns the directory from which the other hosts have their files, unless it is this one.
+    pub(crate) fn other_original(&self) -> Option<&Origin> {
+        let mut origins = self.others().filter_map(|host| host.files.origin.as_ref());
+        origins.find(|origin| {
+            origin.node != self.here || Path::new(&origin.directory) != self.workspace.directory
+        })
+    }
+
     pub(crate) fn is_member(&self, id: NodeId) -> bool {
         self.members.contains_key(&id)
     }

@@ -115,6 +115,10 @@ impl Reader<'_> {
             for path in &needed {
                 self.directory.lacking.extend(&copy.lacking_in(path));
             }
+        } else if let Some(origin) = fleet.other_original() {
+            // The operator may have fetched this directory from a copy, which has only its own files.
+            needed.retain(|path| origin.restricted.covers(path) && !self.root.join(path).exists());
+            self.directory.lacking = needed;
         }
     }
 

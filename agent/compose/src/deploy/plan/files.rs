@@ -78,9 +78,9 @@ struct Planner<'a> {
 impl Planner<'_> {
     /// Fails if this directory is a copy that lacks a path which `host` needs and has not got yet.
     fn check_copy(&self, host: &Host) -> anyhow::Result<()> {
-        let Some(origin) = self.origin().filter(|origin| origin.node != host.id) else {
-            return Ok(());
-        };
+        let fleet = &self.facts.fleet;
+        let origin = self.origin().or_else(|| fleet.other_original());
+        let Some(origin) = origin.filter(|origin| origin.node != host.id) else { return Ok(()) };
 
         let mut awaited = self.selection.needed[&host.id].clone();
         awaited.retain(|path| {
@@ -91,11 +91,17 @@ impl Planner<'_> {
         let mut lacking = self.directory.lacking.clone();
         lacking.retain(|path| awaited.covers(path));
 
+        if lacking.is_empty() {
+            return Ok(());
+        }
+
+        let what = format!("{}, which {} needs", lacking.describe(), host.name);
         ensure!(
-            lacking.is_empty(),
-            origin.refusal(&format!("{}, which {} needs", lacking.describe(), host.name))
+            fleet.is_member(origin.node),
+            "this directory lacks {what}; restore that from a backup, because the original was on {}",
+            origin.name
         );
-        Ok(())
+        Err(origin.refusal(&what))
     }
 
     fn update(&self, host: &Host, files: &HostFiles) -> Update {

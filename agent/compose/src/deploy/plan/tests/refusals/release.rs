@@ -40,8 +40,21 @@ fn copy_without_a_needed_file() {
     as_copy(Recording::first().place("web=h1"))
         .edit("/files/directory/lacking", json!(["./web.conf"]))
         .refuses(
-            "this directory is a copy, and lacks ./web.conf, which h1 needs; run this command in \
-         /srv/shop on h0, or in another checkout",
+            "this directory lacks ./web.conf, which h1 needs; restore that from a backup, because \
+             the original was on h0",
+        );
+}
+
+#[test]
+fn directory_that_was_fetched_from_a_copy() {
+    let origin = json!({"node": "@h1", "name": "h1", "directory": "/srv/shop"});
+    Recording::unchanged()
+        .host("h2", json!({"files": {"origin": origin}}))
+        .edit("/files/directory/lacking", json!(["./web.conf"]))
+        .edit("/fleet/hosts/@h2/files/origin/needed", json!([]))
+        .refuses(
+            "this directory is a copy, and lacks ./web.conf, which h2 needs; run this command in \
+             /srv/shop on h1, or in another checkout",
         );
 }
 

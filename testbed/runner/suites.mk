@@ -43,24 +43,6 @@ test-dashboard: deps engine-deps lab-build ## Test the dashboard in Chromium
 	@deploy/deps.sh browser
 	$(SUITE) 'ignored($@)'
 
-RELEASE_SUITES += test-alerts
-test-alerts.reads = $(call tests,operator)
-test-alerts: deps web-deps lab-build ## Raise every shipped alert in Prometheus, with real agents
-	@deploy/deps.sh alerts
-	$(SUITE) 'ignored($@)'
-
-RELEASE_SUITES += test-clients
-test-clients.reads = $(call tests,dns cni clients)
-test-clients: deps lab-build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
-	@deploy/deps.sh clients
-	testbed/programs/resolved-tree target/resolved
-	WEFT_RESOLVED_TREE=$(CURDIR)/target/resolved $(SUITE) 'ignored($@)' --success-output immediate
-
-RELEASE_SUITES += test-paths
-test-paths.reads = $(call tests,encryption operator)
-test-paths: deps lab-build ## Send large packets over wide, narrow, shrinking and relayed paths
-	$(SUITE) 'ignored($@)'
-
 RELEASE_SUITES += test-recipes
 test-recipes.reads = $(call tests,services) docs/guides/ingress.md docs/guides/nat-and-vpns.md docs/reference/proxies.md \
 	docs/guides/health-checks.md
@@ -88,14 +70,6 @@ test-deploy: deps engine-deps application-deps current-programs lab-build ## Tes
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
 	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
-RELEASE_SUITES += test-firewalls
-test-firewalls.reads = $(call tests,operator)
-test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
-	testbed/programs/firewalls-tree target/firewalls
-	$(WITH_PREVIOUS) \
-	WEFT_FIREWALLS=$(CURDIR)/target/firewalls WEFT_PROGRAMS=$(PROGRAMS) \
-	$(SUITE) 'ignored($@) | binary(operator) & test(firewalls::)' $(IN_PARALLEL)
-
 RELEASE_SUITES += test-systemd
 test-systemd.reads = $(call tests,operator) docs/guides/upgrades.md
 test-systemd: deps engine-deps current-programs lab-build ## Test the main features and restarts under the systemd unit, weft node add and weft node upgrade
@@ -104,15 +78,6 @@ test-systemd: deps engine-deps current-programs lab-build ## Test the main featu
 	testbed/programs/firewalls-tree target/firewalls
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd WEFT_FIREWALLS=$(CURDIR)/target/firewalls \
-	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
-
-RELEASE_SUITES += test-profiles
-test-profiles.reads = $(call tests,services) testbed/platforms/* $(TUTORIAL) docs/guides/ingress.md
-test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble Ubuntu and RHEL servers
-	@deploy/deps.sh profiles
-	testbed/platforms/profile-tree target/platforms ubuntu-like
-	testbed/platforms/profile-tree target/platforms rhel-like
-	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms \
 	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 RELEASE_SUITES += dist
@@ -137,6 +102,41 @@ test-install: deps engine-deps lab-build ## Test the release packages and cargo 
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd $(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 # Every night.
+
+NIGHTLY_SUITES += test-alerts
+test-alerts.reads = $(call tests,operator)
+test-alerts: deps web-deps lab-build ## Raise every shipped alert in Prometheus, with real agents
+	@deploy/deps.sh alerts
+	$(SUITE) 'ignored($@)'
+
+NIGHTLY_SUITES += test-clients
+test-clients.reads = $(call tests,dns cni clients)
+test-clients: deps lab-build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
+	@deploy/deps.sh clients
+	testbed/programs/resolved-tree target/resolved
+	WEFT_RESOLVED_TREE=$(CURDIR)/target/resolved $(SUITE) 'ignored($@)' --success-output immediate
+
+NIGHTLY_SUITES += test-paths
+test-paths.reads = $(call tests,encryption operator)
+test-paths: deps lab-build ## Send large packets over wide, narrow, shrinking and relayed paths
+	$(SUITE) 'ignored($@)'
+
+NIGHTLY_SUITES += test-firewalls
+test-firewalls.reads = $(call tests,operator)
+test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
+	testbed/programs/firewalls-tree target/firewalls
+	$(WITH_PREVIOUS) \
+	WEFT_FIREWALLS=$(CURDIR)/target/firewalls WEFT_PROGRAMS=$(PROGRAMS) \
+	$(SUITE) 'ignored($@) | binary(operator) & test(firewalls::)'
+
+NIGHTLY_SUITES += test-profiles
+test-profiles.reads = $(call tests,services) testbed/platforms/* $(TUTORIAL) docs/guides/ingress.md
+test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble Ubuntu and RHEL servers
+	@deploy/deps.sh profiles
+	testbed/platforms/profile-tree target/platforms ubuntu-like
+	testbed/platforms/profile-tree target/platforms rhel-like
+	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms \
+	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 NIGHTLY_SUITES += test-engines-next
 test-engines-next.reads = $(call tests,docker cni podman) docs/*/docker.md docs/*/podman.md docs/*/compose.md \

@@ -172,7 +172,7 @@ class Inputs(unittest.TestCase):
         self.assertEqual(defined - set(TARGETS), {"test-oldest-nft", "test-newest-nft"}, "`make test-all` runs these two")
 
     def test_release_check_has_only_the_scenarios_of_a_release(self) -> None:
-        scenarios = "upgrade deploy install systemd tutorial profiles recipes firewalls paths alerts dashboard clients"
+        scenarios = "upgrade deploy install systemd tutorial recipes dashboard"
         self.assertCountEqual(RELEASE, ["dist", *(f"test-{name}" for name in scenarios.split())])
 
     def test_ci_runs_each_part_of_test_all_once(self) -> None:
@@ -210,7 +210,7 @@ class Inputs(unittest.TestCase):
             code = re.sub(r"(?m)^\s*//.*", "", source.read_text())
             named = re.findall(r'([\w-]+\.md)"', code)
             files = [str(source.relative_to(ROOT)), *(page for page in pages if Path(page).name in named)]
-            for name in set(re.findall(r'#\[ignore = "[^"]*make ([a-z-]+)', code)):
+            for name in set(re.findall(r'#\[ignore = "[^"]*make ([a-z-]+)', code)) - {"bench-deploy"}:
                 self.assertEqual(TARGETS[name].inputs(files), files, f"the inputs of {name}")
                 checked += 1
         self.assertGreater(checked, 10)

@@ -185,10 +185,12 @@ secrets: {{key: {{file: ./key}}}}"
 
     let original = "run this command in /var/lib/shop on h1";
     from_copy("--place worker=h3")?.refused(1, &["lacks ./key", original])?;
-    site.try_sh(3, "cp -a . ../fetched; cd ../fetched; weft compose deploy -p shop --dry-run --place worker=h3")?
-        .refused(1, &["lacks ./key", original])?;
     site.sh(2, "echo ENV A=1 >>Dockerfile")?;
     from_copy("")?.refused(1, &["sources from which web must be built", original])?;
+
+    // Without its record, the directory on h3 is like one that the operator has fetched from h2.
+    site.try_sh(3, "rm -r ../weft-deploy/shop; weft compose deploy --place worker=h3")?
+        .refused(1, &["lacks ./key", original])?;
     site.expect_running(&["worker", "web", "web"])?;
     site.lab.finish();
     Ok(())

@@ -187,11 +187,31 @@ secrets: {{key: {{file: ./key}}}}"
     from_copy("--place worker=h3")?.refused(1, &["lacks ./key", original])?;
     site.sh(2, "echo ENV A=1 >>Dockerfile")?;
     from_copy("")?.refused(1, &["sources from which web must be built", original])?;
+    site.expect_running(&["worker", "web", "web"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn fetched_copy_needs_the_files_that_it_lacks() -> anyhow::Result<()> {
+    let site = Site::start(3, "shop")?;
+    site.write_project(&format!(
+        "services:
+  web: {{{IDLE}}}
+  proxy: {{{IDLE}, volumes: ['./tls:/tls:ro']}}"
+    ))?;
+    site.sh(1, &format!("mkdir tls; touch tls/ca; git init -q; {COMMIT}; echo 1 >tls/key"))?;
+    site.deploy("--place web=h2,h3")?.ok()?;
 
     // Without its record, the directory on h3 is like one that the operator has fetched from h2.
-    site.try_sh(3, "rm -r ../weft-deploy/shop; weft compose deploy --place worker=h3")?
-        .refused(1, &["lacks ./key", original])?;
-    site.expect_running(&["worker", "web", "web"])?;
+    site.sh(3, "rm -r ../weft-deploy/shop")?;
+    let move_proxy = || site.try_sh(3, "weft compose deploy --place proxy=h3");
+    move_proxy()?.refused(1, &["lacks ./tls/key", "copy that from /var/lib/shop on h1"])?;
+
+    site.sh(3, "echo 1 >tls/key")?;
+    move_proxy()?.ok()?;
+    assert_eq!(site.sh(3, "docker exec shop-proxy-1 cat /tls/key")?, "1");
     site.lab.finish();
     Ok(())
 }

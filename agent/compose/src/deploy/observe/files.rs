@@ -117,8 +117,12 @@ impl Reader<'_> {
             }
         } else if let Some(origin) = fleet.other_original() {
             // The operator may have fetched this directory from a copy, which has only its own files.
-            needed.retain(|path| origin.restricted.covers(path) && !self.root.join(path).exists());
-            self.directory.lacking = needed;
+            let withheld = needed.iter().filter(|path| origin.restricted.covers(path));
+            let withheld_below = origin.restricted.iter().filter(|path| needed.covers(path));
+            self.directory.lacking = withheld
+                .chain(withheld_below)
+                .filter(|path| !self.root.join(path).exists())
+                .collect();
         }
     }
 

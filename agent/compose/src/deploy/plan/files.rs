@@ -101,6 +101,12 @@ impl Planner<'_> {
             "this directory lacks {what}; restore that from a backup, because the original was on {}",
             origin.name
         );
+        ensure!(
+            self.directory.is_copy,
+            "this directory lacks {what}; copy that from {} on {}",
+            origin.directory,
+            origin.name
+        );
         Err(origin.refusal(&what))
     }
 

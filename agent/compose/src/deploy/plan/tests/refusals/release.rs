@@ -52,10 +52,7 @@ fn directory_that_was_fetched_from_a_copy() {
         .host("h2", json!({"files": {"origin": origin}}))
         .edit("/files/directory/lacking", json!(["./web.conf"]))
         .edit("/fleet/hosts/@h2/files/origin/needed", json!([]))
-        .refuses(
-            "this directory is a copy, and lacks ./web.conf, which h2 needs; run this command in \
-             /srv/shop on h1, or in another checkout",
-        );
+        .refuses("this directory lacks ./web.conf, which h2 needs; copy that from /srv/shop on h1");
 }
 
 #[test]

@@ -227,10 +227,12 @@ fn missed_hosts(facts: &Facts) -> String {
         facts.source.state.hosts.iter().filter(|member| fleet.unreachable.contains(&member.id));
 
     // Only another pull gives those hosts the images that the others now have.
-    let again = if facts.options.pulls_all { "deploy again with --pull" } else { "deploy again" };
+    let again = if facts.options.pulls_all { "repeat this command" } else { "deploy again" };
     // If a host's agent responds, only SSH has failed.
     let remedy = match members.find(|member| member.readiness != Readiness::Unreachable) {
-        Some(member) => format!("pass its SSH destination with --host {}=USER@HOST", member.name),
+        Some(member) => {
+            format!("{again}, and pass its SSH destination with --host {}=USER@HOST", member.name)
+        }
         None if fleet.unreachable.len() == 1 => format!("{again} when it is back"),
         None => format!("{again} when they are back"),
     };

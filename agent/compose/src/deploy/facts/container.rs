@@ -42,7 +42,7 @@ pub(crate) struct Container {
     /// The name by which it was given that image.
     pub(crate) tag: String,
     pub(crate) state: ContainerState,
-    labels: Labels,
+    pub(crate) labels: Labels,
     pub(crate) mounts: Vec<Mount>,
     /// The number of times that Docker has restarted it after an exit.
     pub(crate) restart_count: u64,
@@ -138,7 +138,7 @@ impl Container {
         }
     }
 
-    pub(crate) fn label(&self, key: &str) -> &str {
+    fn label(&self, key: &str) -> &str {
         self.labels.get(key).map_or("", String::as_str)
     }
 }

@@ -14,7 +14,7 @@ mod space;
 use std::fmt;
 
 use anyhow::{anyhow, bail};
-use weft_control::services::labels::PUBLISH;
+use weft_control::services::labels::ServiceLabels;
 use weft_shell::command;
 use weft_terminal::output::join_with_and;
 
@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     deploy::facts::{Facts, claims::Claims, container::Container, fleet::Fleet, host::Host},
+    read::project::Service,
     review::{
         advice::{Advice, Relevance},
         swarm,
@@ -93,24 +94,32 @@ pub(crate) fn breaks_connection(advice: &Advice, release: &Release<'_>) -> bool 
     advice.cuts_traffic(&placement.record) && advice.services.iter().any(is_moving)
 }
 
-/// Returns whether `advice` describes a new label that opens no port, and that replaces the ports of
-/// a running container.
+/// Returns whether `advice` describes labels that open no port, where a running container has one.
 pub(crate) fn closes_ports(advice: &Advice, release: &Release<'_>) -> bool {
-    let loses_ports = |name: &String, container: &Container| {
-        let service = &release.placement.layout.project.services[name];
-        let old_label = container.label(PUBLISH);
-        let new_label = service.labels.get(PUBLISH).map_or("", String::as_str);
-        let has_fewer_ports = Claims::of(service).ports.len() < container.claims.ports.len();
-        container.is_running()
-            && (has_fewer_ports || (!old_label.is_empty() && old_label != new_label))
-    };
-
     let mut updated = advice.services.iter().filter(|name| release.workload.scope.updates(name));
     advice.relevance == Relevance::Unpublished
         && updated.any(|name| {
+            let service = &release.placement.layout.project.services[name];
             let hosts = release.facts.fleet.hosts.values();
-            hosts.flat_map(|host| host.containers_of(name)).any(|old| loses_ports(name, old))
+            let mut containers = hosts.flat_map(|host| host.containers_of(name));
+            containers.any(|container| container.is_running() && loses_ports(container, service))
         })
+}
+
+/// Returns whether `container` has a port that only the labels of `service` could keep open.
+fn loses_ports(container: &Container, service: &Service) -> bool {
+    let new_ports = Claims::of(service).ports;
+    if container.claims.ports.iter().any(|port| !new_ports.contains(port)) {
+        return true;
+    }
+
+    // One invalid label disables all others.
+    let published = |labels| {
+        let parsed = ServiceLabels::parse(labels).ok().flatten();
+        parsed.map(|labels| labels.published).unwrap_or_default()
+    };
+    let old_published = published(&container.labels);
+    !old_published.is_empty() && old_published != published(&service.labels)
 }
 
 /// Fails if data would move between hosts whose Docker maps users differently. Its numeric owners

@@ -5,7 +5,10 @@ use weft_model::NodeId;
 
 use super::Hazard;
 use crate::{
-    deploy::plan::{data::survey::Surveyed, release::Release},
+    deploy::{
+        facts::records::Item,
+        plan::{data::survey::Surveyed, release::Release},
+    },
     place::notes::splits_data,
     read::record::Nodes,
 };
@@ -30,9 +33,9 @@ pub(crate) fn split_data(release: &Release<'_>) -> Vec<Hazard> {
             let mut remedy = String::from(
                 "Name one host, or label the service `weft.replicated: \"true\"` if that is intended.",
             );
-            let mounts = &placement.layout.project.services[name].volumes;
-            if let Some(mount) = mounts.iter().find(|mount| mount.is_bind() && !mount.read_only) {
-                remedy += &format!(" If it only reads {}, add :ro to that mount.", mount.target);
+            let is_path = |item: &Item| matches!(item, Item::ProjectPath(_) | Item::OutsidePath(_));
+            if items.iter().all(|surveyed| is_path(&surveyed.item)) {
+                remedy += " If it only reads the paths that it mounts, add :ro to them.";
             }
 
             hazards.push(Hazard {

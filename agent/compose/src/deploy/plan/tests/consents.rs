@@ -146,6 +146,9 @@ fn label_that_replaces_a_port_and_opens_none() {
 
     after(old_port).risks("problem: the label opens no port");
     after(old_label("81")).risks("problem: the label opens no port");
+    after(old_label("80"))
+        .service("web", json!({"labels": {"weft.check": "tpc:80"}}))
+        .risks("problem: the label opens no port");
     // These close no port that is open now.
     assert_eq!(after(old_label("80")).plan().unwrap().consent, None);
     assert_eq!(with_label().plan().unwrap().consent, None);

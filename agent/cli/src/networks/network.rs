@@ -115,7 +115,7 @@ pub(crate) struct Create {
     /// egress and published ports
     #[arg(long)]
     docker: bool,
-    /// Block egress and external DNS resolution
+    /// Block egress, external DNS resolution and published ports
     #[arg(long)]
     internal: bool,
     /// Encrypt traffic between hosts. --encrypted=false chooses clear text (default: true if a host has

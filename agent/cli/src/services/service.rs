@@ -164,7 +164,7 @@ struct Update {
     options: OptionFlags,
     #[command(flatten)]
     check: CheckOptions,
-    /// Remove the health check and treat every backend as healthy
+    /// Remove the health check. Docker's own result still counts
     #[arg(long, conflicts_with = "check")]
     no_check: bool,
     /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…

@@ -25,17 +25,7 @@ if [ "$machine" != "$(uname -m)" ]; then
   [ "$machine" = aarch64 ] || { echo "build-static.sh: cannot cross-compile for $machine" >&2; exit 2; }
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 fi
-if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
-  if command -v micromamba >/dev/null; then
-    # The standard library must match the compiler, so both come from conda-forge.
-    dir=$dir/cross
-    [ -d "$dir/toolchain/lib/rustlib/$target" ] ||
-      micromamba create -qy -p "$dir/toolchain" -c conda-forge rust=1.94 "rust-std-$target=1.94" >&2
-    PATH=$dir/toolchain/bin:$PATH
-  else
-    rustup target add "$target" >&2
-  fi
-fi
+[ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target" >&2
 # Under sudo, Cargo's directory is not below $HOME.
 home=$(cargo metadata --locked --format-version 1 --filter-platform "$target" |
   sed -n 's|.*"manifest_path":"\([^"]*\)/registry/src/.*|\1|p')

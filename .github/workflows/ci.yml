@@ -34,16 +34,6 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    container: rust:1-bookworm
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - run: make test-oldest-rust
-
   site:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

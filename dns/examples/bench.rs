@@ -169,7 +169,7 @@ fn saturate(port: u16, names: &[(String, Ipv4Addr)], seconds: u32) -> Result<f64
     socket.connect((Ipv4Addr::LOCALHOST, port))?;
     socket.set_nonblocking(true)?;
     setsockopt(&socket, UdpGsoSegment, &i32::try_from(queries[0].len())?)?;
-    let mut batches = queries.chunks_exact(BATCH_SIZE).cycle();
+    let mut batches = queries.as_chunks::<BATCH_SIZE>().0.iter().cycle();
     let (mut asked, mut answered, mut buffer) = (0, 0, [0; 512]);
     let (started, span) = (Instant::now(), Duration::from_secs(seconds.into()));
     while started.elapsed() < span || answered < asked {

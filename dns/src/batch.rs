@@ -48,7 +48,8 @@ impl Batch {
     ///
     /// Returns `WouldBlock` if the socket has no pending query.
     pub(crate) fn receive(&mut self, socket: &impl AsFd) -> io::Result<usize> {
-        for (slot, buffer) in self.queries.chunks_exact_mut(MAX_QUERY).enumerate() {
+        let (buffers, _) = self.queries.as_chunks_mut::<MAX_QUERY>();
+        for (slot, buffer) in buffers.iter_mut().enumerate() {
             self.iovecs[slot] =
                 libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
             let header = &mut self.received[slot].msg_hdr;

@@ -10,7 +10,6 @@ use std::{
 };
 
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use rand::{SeedableRng, rngs::StdRng};
 use tokio::{
     sync::{broadcast, mpsc, oneshot, watch},
     time::{self, Instant},
@@ -46,7 +45,7 @@ impl Gossip {
     ) -> Self {
         let (commands, queue) = mpsc::channel(COMMANDS);
         let now = Instant::now().into_std();
-        let replicator = Replicator::new(config, carrier.address(), StdRng::from_os_rng(), now);
+        let replicator = Replicator::new(config, carrier.address(), rand::make_rng(), now);
 
         let (view, watcher) = watch::channel(Arc::clone(replicator.view()));
         let (counters, counted) = watch::channel(replicator.counters());

@@ -3,7 +3,7 @@
 #   docker build -t weft-demo -f testbed/demo/Dockerfile .
 #   docker run --rm --privileged --network none weft-demo
 
-FROM docker.io/library/rust:1.95.0-slim-bookworm
+FROM docker.io/library/rust:1.100.1-slim-bookworm
 WORKDIR /weft
 
 # Install the packages first, so that a change to the source keeps this layer.

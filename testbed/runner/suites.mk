@@ -94,7 +94,7 @@ test-install: deps engine-deps lab-build ## Test the release packages and cargo 
 	@deploy/deps.sh packages cross
 	WEFT_ALSO_FOR= deploy/dist.sh target/test-packages
 	@# Install each commit once. Cargo would reuse the crates that it built from an earlier one.
-	$(IS_INSTALLED) || { rm -rf target/release/.fingerprint/weft* && \
+	$(IS_INSTALLED) || { rm -rf target/release/build/weft* && \
 		$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target; }
 	$(IS_INSTALLED)
 	testbed/programs/systemd-tree target/systemd
@@ -216,12 +216,6 @@ test-benchmarks.reads = $(LAB) testbed/bench/src/*
 test-benchmarks: deps engine-deps web-deps name-deps bench-deps current-programs bench-build ## Start every benchmark briefly, without judging its results
 	$(CARGO) build --release -p weft-vxlan --example services
 	WEFT_PROGRAMS=$(PROGRAMS) testbed/bench/start-benchmarks target/release
-
-NIGHTLY_SUITES += test-oldest-rust
-test-oldest-rust.reads = $(LAB) testbed/bench/src/* testbed/sim/* \
-	testbed/randomised/src/* testbed/randomised/src/applications/* testbed/randomised/src/soak/*
-test-oldest-rust: deps ## Build weft and the testbed with the oldest supported Rust
-	.ci/oldest-rust build --locked --workspace
 
 NIGHTLY_SUITES += test-reproducible
 test-reproducible.reads = deploy/build-static.sh

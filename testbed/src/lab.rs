@@ -535,8 +535,9 @@ fn weft_binary() -> anyhow::Result<PathBuf> {
         return Ok(path.into());
     }
     let program = std::env::current_exe()?;
-    let beside = program.ancestors().skip(1).take(2).map(|dir| dir.join("weft"));
-    beside.into_iter().find(|path| path.is_file()).with_context(|| {
+    // Cargo puts a test in `build/PACKAGE/HASH/out` below that directory.
+    let mut candidates = program.ancestors().skip(1).take(5).map(|dir| dir.join("weft"));
+    candidates.find(|path| path.is_file()).with_context(|| {
         format!("no weft binary found near {}: run `make build` first", program.display())
     })
 }

@@ -145,8 +145,9 @@ impl Checker {
     /// Checks each `weft` command that `text` has in backticks.
     fn message(&mut self, place: &str, text: &str) {
         let parts: Vec<_> = text.split('`').collect();
-        for pair in parts.chunks_exact(2).filter(|pair| pair[1].starts_with("weft ")) {
-            let (before, line) = (pair[0].split_whitespace().last().unwrap_or_default(), pair[1]);
+        let (pairs, _) = parts.as_chunks();
+        for &[prose, line] in pairs.iter().filter(|[_, line]| line.starts_with("weft ")) {
+            let before = prose.split_whitespace().last().unwrap_or_default();
             if line.contains('{') {
                 self.faults.push(format!("{place}: `{line}`: build it with `command!`"));
             } else if IMPERATIVES.contains(&&*before.to_lowercase()) || !self.is_mention(line) {

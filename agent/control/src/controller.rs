@@ -53,7 +53,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_desired::Status;
 use weft_ipam::{RestoreError, Timing};
 use weft_model::{CollectTree as _, DnsName, EndpointId, Key, NetworkId, Node, Record};

@@ -9,6 +9,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use digest_io::IoWrapper;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use weft_terminal::output::join_with_and;
@@ -122,9 +123,9 @@ pub fn normalise(path: &Path) -> PathBuf {
 
 /// Returns the SHA-256 checksum of a file's content.
 pub fn checksum(path: &Path) -> io::Result<String> {
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     io::copy(&mut File::open(path)?, &mut hasher)?;
-    Ok(hex::encode(hasher.finalize()))
+    Ok(hex::encode(hasher.0.finalize()))
 }
 
 /// Returns the SHA-256 checksum of a text.

@@ -1,6 +1,6 @@
 //! Finds the name under which OpenSSH knows a node's host key, without connecting.
 
-use std::{collections::BTreeMap, convert::Infallible, iter, net::IpAddr, str::FromStr};
+use std::{collections::BTreeMap, iter, net::IpAddr, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 use weft_host::config::Config;
@@ -17,9 +17,9 @@ pub struct Destination {
 }
 
 impl FromStr for Destination {
-    type Err = Infallible;
+    type Err = !;
 
-    fn from_str(text: &str) -> Result<Self, Infallible> {
+    fn from_str(text: &str) -> Result<Self, !> {
         let host = text.rsplit_once('@').map_or(text, |(_, host)| host);
         let (node, ssh) = text.split_once('=').unwrap_or((host, text));
         Ok(Self { node: node.into(), ssh: ssh.into() })

@@ -102,8 +102,7 @@ fn list_literals(path: &Path, lines: &mut Lines) -> anyhow::Result<()> {
     let source = fs::read_to_string(path)?;
     let code = source.lines().take_while(|line| *line != "mod tests {");
     for line in code.filter(|line| !line.trim_start().starts_with("//")) {
-        for pair in line.split('"').collect::<Vec<_>>().chunks_exact(2) {
-            let (before, literal) = (pair[0], pair[1]);
+        for &[before, literal] in line.split('"').collect::<Vec<_>>().as_chunks().0 {
             let prefixes = ["weft.", "com.docker.", "prometheus.io"];
             let is_key = prefixes.iter().any(|prefix| literal.starts_with(prefix));
             let is_constant = before.ends_with('b') || before.contains("const ");

@@ -13,7 +13,7 @@ use domain::{
     base::{Message, MessageBuilder, Name, Rtype},
     rdata::AllRecordData,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_dns::{
     Asker, Attachment, Client, Directory, EngineView, Entry, NetworkNames, Reply, Transport,
 };
@@ -149,7 +149,7 @@ pub(crate) fn reply_to(
     packet: &[u8],
     asker: &Asker,
     directory: &Directory,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Reply {
     let (reply, _) = answer(packet, asker, directory, EngineView::default(), TTL, rng);
     reply

@@ -21,7 +21,7 @@ use domain::{
     },
     rdata::{A, Aaaa, Ptr, Soa, Srv},
 };
-use rand::Rng;
+use rand::RngExt;
 use weft_model::{CollectTree as _, DnsName, Family, Label, NetworkId};
 
 use crate::{
@@ -107,7 +107,7 @@ pub fn answer(
     directory: &Directory,
     engine: EngineView<'_>,
     ttl: Duration,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> (Reply, Option<(Collision, Label)>) {
     let view = View::new(directory, asker.network, asker.address, engine);
     (reply(packet, asker, view.as_ref(), ttl, rng), view.and_then(View::into_collision))
@@ -120,7 +120,7 @@ fn reply(
     asker: &Asker,
     view: Option<&View<'_>>,
     ttl: Duration,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Reply {
     let query = match Query::parse(packet) {
         Ok(query) => query,

@@ -11,7 +11,7 @@ mod source;
 
 use std::{cell::Cell, collections::BTreeMap, net::IpAddr};
 
-use rand::{Rng, seq::SliceRandom};
+use rand::{RngExt, seq::SliceRandom};
 use weft_model::{DnsName, Label, NetworkId};
 
 use self::source::{Search, Source};
@@ -194,7 +194,7 @@ impl<'a> View<'a> {
 
     /// Looks up `name` for any query type except SRV. Returns [`Lookup::Pending`] if the answer may
     /// change once the client's own names or the peers' records have arrived.
-    pub(crate) fn find(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
+    pub(crate) fn find(&self, name: &Key, rng: &mut impl RngExt) -> Lookup {
         if name.as_str() == METRICS_KEY
             && let Some(listener) = self.names().find_map(|network| network.metrics)
         {
@@ -247,7 +247,7 @@ impl<'a> View<'a> {
     }
 
     /// Looks up a name below the cluster domain, for which this server is authoritative.
-    fn find_inside(&self, rest: &str, rng: &mut impl Rng) -> Lookup {
+    fn find_inside(&self, rest: &str, rng: &mut impl RngExt) -> Lookup {
         let zone = self.directory.domain_key.label_count();
         if rest.is_empty() {
             return Lookup::Apex { zone };
@@ -263,7 +263,7 @@ impl<'a> View<'a> {
     ///
     /// This server is authoritative for every single label below one of the client's networks. If
     /// the network is named after a TLD, that applies only to current and former container names.
-    fn find_outside(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
+    fn find_outside(&self, name: &Key, rng: &mut impl RngExt) -> Lookup {
         let text = name.as_str();
         let labels = name.label_count();
 
@@ -363,7 +363,7 @@ impl<'a> View<'a> {
         source: Option<Source<'a>>,
         key: &str,
         zone: usize,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Option<Lookup> {
         let selection = match source? {
             Source::Entries(selection) => selection,

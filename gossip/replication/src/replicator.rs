@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 use weft_model::{CollectTree as _, Member, NodeId};
 
 use crate::{
@@ -214,7 +214,7 @@ impl Replicator {
     /// replaces the connection that the peer still holds from before this agent's restart.
     fn contact_first_seeds(&mut self) {
         let seeds: Vec<_> =
-            self.config.seeds.choose_multiple(&mut self.rng, SEEDS_AT_START).copied().collect();
+            self.config.seeds.sample(&mut self.rng, SEEDS_AT_START).copied().collect();
         for seed in seeds {
             self.start_sync(None, seed);
         }
@@ -578,8 +578,7 @@ impl Replicator {
         let ping = Push { ack: PING, records: Vec::new() }.encode();
         for silence in [ping_after, ping_after + gossip_interval / 2] {
             let silent: Vec<_> = self.detector.silent(silence, now).collect();
-            let targets: Vec<_> =
-                silent.choose_multiple(&mut self.rng, MAX_PINGS).copied().collect();
+            let targets: Vec<_> = silent.sample(&mut self.rng, MAX_PINGS).copied().collect();
             if !targets.is_empty() {
                 self.advance_round();
             }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use rand::Rng;
+use rand::RngExt;
 use weft_control::{records::peer_cache::PeerCache, state::LocalState};
 use weft_model::{ClusterView, NodeId};
 
@@ -63,7 +63,7 @@ impl Disk {
     }
 
     /// Starts replacing the state file and returns the duration of the write.
-    pub(crate) fn begin(&mut self, state: Arc<LocalState>, random: &mut impl Rng) -> Duration {
+    pub(crate) fn begin(&mut self, state: Arc<LocalState>, random: &mut impl RngExt) -> Duration {
         self.writing = Some(state);
         Duration::from_micros(match self.condition {
             Condition::Slow => random.random_range(200_000..2_000_000),
@@ -89,7 +89,7 @@ impl Disk {
     }
 
     /// Simulates a crash, which either completes or discards the write in progress.
-    pub(crate) fn crash(&mut self, random: &mut impl Rng) {
+    pub(crate) fn crash(&mut self, random: &mut impl RngExt) {
         let refuses = matches!(self.condition, Condition::Full | Condition::ReadOnly);
         if let Some(state) = self.writing.take().filter(|_| !refuses && random.random_bool(0.5)) {
             self.state = state;

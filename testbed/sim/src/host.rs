@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_control::{
     Config, Controller, Effect, Event, KernelResult, KernelWork, Now, Start,
     cluster::Cluster,

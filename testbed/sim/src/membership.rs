@@ -191,7 +191,7 @@ impl Host {
     /// replacement is complete.
     pub(crate) fn replace_authority(&mut self, world: &mut World) {
         let (&[former], ROOT) = (&self.disk.identity.authorities[..], self.index) else { return };
-        let authority = NodeId::from(rand::Rng::random::<[u8; 16]>(&mut world.random));
+        let authority = NodeId::from(rand::RngExt::random::<[u8; 16]>(&mut world.random));
         if self.decide(world, &Decision::Replace { authority, certificate: String::new() }) {
             world.trust.authorities.push(Some(authority));
             self.sign_again(world, former);

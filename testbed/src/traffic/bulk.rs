@@ -44,7 +44,7 @@ pub fn bulk(from: &Container, to: &Container, address: IpAddr, bytes: u64) -> an
         while left > 0 {
             // Stamp each kilobyte with its position, so that repeated or reordered data changes the
             // hash.
-            for (at, piece) in block.chunks_exact_mut(1024).enumerate() {
+            for (at, piece) in block.as_chunks_mut::<1024>().0.iter_mut().enumerate() {
                 piece[..8].copy_from_slice(&(left.wrapping_mul(1024) + at as u64).to_be_bytes());
             }
             let length = block.len().min(usize::try_from(left).unwrap_or(usize::MAX));

@@ -199,7 +199,7 @@ pub(crate) fn connect(
 fn content(bytes: usize) -> Vec<u8> {
     let block: Vec<u8> = (0..BLOCK).map(|at| ((at * 31) ^ (at >> 8)) as u8).collect();
     let mut data = block.repeat(bytes.div_ceil(BLOCK));
-    for (number, block) in (0_u64..).zip(data.chunks_exact_mut(BLOCK)) {
+    for (number, block) in (0_u64..).zip(data.as_chunks_mut::<BLOCK>().0) {
         block[..8].copy_from_slice(&number.to_be_bytes());
     }
     data.truncate(bytes);

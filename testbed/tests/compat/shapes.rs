@@ -123,10 +123,10 @@ pub(crate) fn metrics(scrape: &str, lines: &mut Lines) {
             let (name, rest) = line.split_once(['{', ' ']).unwrap_or_default();
             let parts: Vec<_> = rest.split('"').collect();
             let mut keys = Vec::new();
-            for pair in parts.chunks_exact(2) {
-                let key = pair[0].trim_matches([',', '=']);
+            for [key, value] in parts.as_chunks().0 {
+                let key = key.trim_matches([',', '=']);
                 if !OPEN_LABELS.contains(&key) {
-                    lines.insert(format!("{name} {key}={}", pair[1]));
+                    lines.insert(format!("{name} {key}={value}"));
                 }
                 keys.push(key);
             }

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, os::fd::AsRawFd as _};
 
-use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
     RouteNetlinkMessage,
     tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcHeader, TcMessage, TcOption},
@@ -54,11 +54,10 @@ pub(super) struct Filter {
 
 impl Block {
     fn attribute(self) -> TcAttribute {
-        let kind = match self {
-            Self::Ingress => TCA_INGRESS_BLOCK,
-            Self::Egress => TCA_EGRESS_BLOCK,
-        };
-        TcAttribute::Other(DefaultNla::new(kind, (self as u32).to_ne_bytes().into()))
+        match self {
+            Self::Ingress => TcAttribute::IngressBlock(self as u32),
+            Self::Egress => TcAttribute::EgressBlock(self as u32),
+        }
     }
 }
 
@@ -67,10 +66,10 @@ impl Hook {
     fn filters(self) -> TcMessage {
         let (index, parent) = match self {
             Self::Block(block) => (TcHeader::TCM_IFINDEX_MAGIC_BLOCK, block as u32),
-            Self::Ingress(index) => (index, CLSACT_INGRESS),
-            Self::Egress(index) => (index, CLSACT_EGRESS),
+            Self::Ingress(index) => (index.cast_signed(), CLSACT_INGRESS),
+            Self::Egress(index) => (index.cast_signed(), CLSACT_EGRESS),
         };
-        let mut message = TcMessage::with_index(index.cast_signed());
+        let mut message = TcMessage::with_index(index);
         message.header.parent = parent.into();
         message
     }
@@ -108,9 +107,9 @@ impl Netlink {
     }
 
     fn qdiscs(&mut self) -> Result<Vec<TcMessage>, NetlinkError> {
-        let all = self.dump(&RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default()))?;
+        let all = self.dump(&RouteNetlinkMessage::GetQdisc(TcMessage::default()))?;
         let qdiscs = all.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewQueueDiscipline(qdisc) => Some(qdisc),
+            RouteNetlinkMessage::NewQdisc(qdisc) => Some(qdisc),
             _ => None,
         });
         Ok(qdiscs.collect())
@@ -121,7 +120,7 @@ impl Netlink {
     pub(super) fn add_qdisc(&mut self, link: u32, blocks: &[Block]) -> Result<(), NetlinkError> {
         let mut message = clsact(link);
         message.attributes.extend(blocks.iter().map(|block| block.attribute()));
-        let message = RouteNetlinkMessage::NewQueueDiscipline(message);
+        let message = RouteNetlinkMessage::NewQdisc(message);
         match self.request(message, NLM_F_CREATE | NLM_F_EXCL) {
             Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(()),
             outcome => outcome,
@@ -136,7 +135,7 @@ impl Netlink {
                 return Ok(());
             }
         }
-        ignore_missing(self.request(RouteNetlinkMessage::DelQueueDiscipline(clsact(link)), 0))
+        ignore_missing(self.request(RouteNetlinkMessage::DelQdisc(clsact(link)), 0))
     }
 
     /// Reads the filter that has weft's priority on `hook`. It may belong to another program.
@@ -170,9 +169,9 @@ impl Netlink {
     }
 
     fn filters(&mut self, selector: TcMessage) -> Result<Vec<TcMessage>, NetlinkError> {
-        let all = self.dump(&RouteNetlinkMessage::GetTrafficFilter(selector))?;
+        let all = self.dump(&RouteNetlinkMessage::GetFilter(selector))?;
         let filters = all.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewTrafficFilter(filter) => Some(filter),
+            RouteNetlinkMessage::NewFilter(filter) => Some(filter),
             _ => None,
         });
         Ok(filters.collect())
@@ -195,19 +194,19 @@ impl Netlink {
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
             TcFilterBpfOption::ProgName(program.name.into()),
-            TcFilterBpfOption::ClassId(TcHandle { major: 0, minor: network }),
+            TcFilterBpfOption::ClassId(TcHandle::new(0, network)),
             TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
         ];
         let mut message = hook.filter();
         message.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
-        self.request(RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_REPLACE)
+        self.request(RouteNetlinkMessage::NewFilter(message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Deletes weft's filter. Succeeds if the filter does not exist.
     pub(super) fn remove_filter(&mut self, hook: Hook) -> Result<(), NetlinkError> {
         match self.filter(hook)? {
             Some(Filter { name: Some(_), .. }) => {
-                self.request(RouteNetlinkMessage::DelTrafficFilter(hook.filter()), 0)
+                self.request(RouteNetlinkMessage::DelFilter(hook.filter()), 0)
             }
             _ => Ok(()),
         }
@@ -224,8 +223,6 @@ fn clsact(link: u32) -> TcMessage {
 /// The priority of weft's filters. They run after filters added without an explicit priority, to
 /// which the kernel assigns lower numbers.
 const PRIORITY: u32 = 50_000;
-/// These constants are from `include/uapi/linux/pkt_sched.h` and `rtnetlink.h`.
+/// These constants are from `include/uapi/linux/pkt_sched.h`.
 const CLSACT_INGRESS: u32 = 0xffff_fff2;
 const CLSACT_EGRESS: u32 = 0xffff_fff3;
-const TCA_INGRESS_BLOCK: u16 = 13;
-const TCA_EGRESS_BLOCK: u16 = 14;

@@ -14,7 +14,7 @@ use std::{
 use ipnet::IpNet;
 use netlink_packet_route::{
     AddressFamily,
-    route::{RouteAttribute, RouteFlags, RouteMessage, RouteNextHop},
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteNextHop, RouteNextHopAttribute},
 };
 use rtnetlink::RouteMessageBuilder;
 use weft_desired::UplinkPools;
@@ -259,7 +259,7 @@ fn route(to: IpNet) -> RouteMessage {
 fn next_hop(link: u32, gateway: IpAddr) -> RouteNextHop {
     let mut hop = RouteNextHop::default();
     hop.interface_index = link;
-    hop.attributes.push(RouteAttribute::Gateway(gateway.into()));
+    hop.attributes.push(RouteNextHopAttribute::Gateway(gateway.into()));
     hop
 }
 

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use netlink_packet_core::IpProtocol;
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use weft_desired::{Detour, HostRoute, Prefix};
 use weft_model::NetworkId;
@@ -100,7 +101,7 @@ impl RouteQuery {
             message.attributes.push(RouteAttribute::Source(from.into()));
         }
         if let Self::Udp { port, .. } = self {
-            let protocol = RouteAttribute::IpProto(libc::IPPROTO_UDP as u8);
+            let protocol = RouteAttribute::IpProtocol(IpProtocol::Udp);
             message.attributes.extend([protocol, RouteAttribute::Dport(port)]);
         } else if to.is_ipv4() {
             message.attributes.push(RouteAttribute::Mark(TO_ALIAS));

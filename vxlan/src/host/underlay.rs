@@ -9,8 +9,9 @@ use std::{
 };
 
 use ipnet::IpNet;
+use libc::NETLINK_ROUTE;
 use netlink_packet_route::{AddressFamily, link::InfoKind};
-use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
+use netlink_sys::Socket;
 use weft_model::{CollectTree as _, VtepAddr};
 
 pub use self::addresses::{HostAddress, InterfaceKind, UnstableAddresses, host_addresses};
@@ -128,8 +129,8 @@ impl UnderlayChanges {
     /// Fails if the netlink socket cannot be opened.
     pub fn follow(host: &Namespace) -> Result<Self, NetlinkError> {
         host.run(|| {
-            let mut socket = Socket::new(NETLINK_ROUTE)?;
-            subscribe(&mut socket, &CHANGES)?;
+            let socket = Socket::new(NETLINK_ROUTE)?;
+            subscribe(&socket, &CHANGES)?;
             Ok(Self(socket))
         })
     }

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, future::pending, mem, net::IpAddr};
 
+use libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_packet_route::AddressFamily;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_model::{CollectTree as _, MacAddr};
 
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, future::pending};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use weft_model::{Chain, CollectTree as _};
 
 use crate::{

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use weft_model::{Chain, DnsName};
 
 pub use self::keepalive::DNS_HEARTBEAT_PORT;

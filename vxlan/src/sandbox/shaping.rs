@@ -56,7 +56,7 @@ impl Netlink {
             TcAttribute::Kind("tbf".into()),
             TcAttribute::Options(bucket.options().map(TcOption::Other).into()),
         ];
-        let message = RouteNetlinkMessage::NewQueueDiscipline(message);
+        let message = RouteNetlinkMessage::NewQdisc(message);
         self.request(message, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }

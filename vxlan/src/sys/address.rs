@@ -1,11 +1,13 @@
 //! Lists, adds and deletes interface addresses.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo},
+    address::{
+        AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage,
+    },
 };
 use rtnetlink::AddressMessageBuilder;
 use weft_desired::Prefix;
@@ -25,7 +27,7 @@ impl FlaggedAddress {
         // `IFA_F_TEMPORARY` is the same bit as IPv4's `IFA_F_SECONDARY`.
         let is_temporary =
             self.prefix.ip.is_ipv6() && self.flags.contains(AddressHeaderFlags::Secondary);
-        let unusable = AddressHeaderFlags::Deprecated | AddressHeaderFlags::Dadfailed;
+        let unusable = AddressHeaderFlags::Deprecated | AddressHeaderFlags::DadFailed;
         !is_temporary && !self.flags.intersects(unusable)
     }
 
@@ -90,7 +92,7 @@ impl Netlink {
         prefix: Prefix,
     ) -> Result<(), NetlinkError> {
         let mut message = address(index, prefix);
-        let mut lifetime = CacheInfo::default();
+        let mut lifetime = AddressCacheInfo::default();
         lifetime.ifa_valid = INFINITY_LIFE_TIME;
         message.attributes.push(AddressAttribute::CacheInfo(lifetime));
         let message = RouteNetlinkMessage::NewAddress(message);
@@ -119,18 +121,13 @@ fn prefix(message: &AddressMessage) -> Option<Prefix> {
 }
 
 fn address(index: u32, Prefix { ip, len }: Prefix) -> AddressMessage {
-    match ip {
-        IpAddr::V4(ip) => {
-            AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(ip, len).build()
-        }
-        IpAddr::V6(ip) => {
-            let mut message =
-                AddressMessageBuilder::<Ipv6Addr>::new().index(index).address(ip, len).build();
-            message.header.flags = AddressHeaderFlags::Nodad;
-            message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
-            message
-        }
+    let mut message =
+        AddressMessageBuilder::<IpAddr>::new().ifindex(index).address(ip, len).build();
+    if ip.is_ipv6() {
+        message.header.flags = AddressHeaderFlags::NoDad;
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::NoDad));
     }
+    message
 }
 
 /// The interface index that matches all links in a dump.

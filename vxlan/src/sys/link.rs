@@ -5,15 +5,15 @@ use std::{
 };
 
 use netlink_packet_core::{
-    DecodeError, Emitable as _, NLM_F_CREATE, NLM_F_EXCL, NetlinkDeserializable, NetlinkHeader,
-    NlasIterator, ParseableParametrized as _,
+    DecodeError, NLM_F_CREATE, NLM_F_EXCL, NetlinkDeserializable, NetlinkHeader, NlasIterator,
+    ParseableParametrized as _,
 };
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     link::{
         AfSpecInet6, AfSpecUnspec, BridgePortState, In6AddrGenMode, InfoBridge, InfoBridgePort,
         InfoData, InfoKind, InfoPortData, InfoPortKind, InfoTun, InfoVeth, InfoVxlan,
-        LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkInfo, LinkMessage, MacVlanMode,
+        LinkAttribute, LinkExtMask, LinkFlags, LinkHeader, LinkInfo, LinkMessage, MacVlanMode,
     },
 };
 use nix::errno::Errno;
@@ -57,16 +57,13 @@ pub(crate) struct Link {
 }
 
 impl NetlinkDeserializable for Link {
-    type Error = DecodeError;
-
     fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let header = LinkHeader::parse(payload)?;
         let up = header.flags.contains(LinkFlags::Up);
         let mut link = Self { index: header.index, up, ..Self::default() };
 
-        for attribute in NlasIterator::new(&payload[header.buffer_len()..]) {
-            let attribute = attribute?;
-            if !DECODED.contains(&attribute.kind()) {
+        for attribute in attributes(payload)? {
+            if !DECODED.contains(&attribute.kind_bare()) {
                 continue;
             }
             match LinkAttribute::parse_with_param(&attribute, header.interface_family)? {
@@ -117,8 +114,6 @@ const DECODED: [u16; 11] = [
 struct Index(u32);
 
 impl NetlinkDeserializable for Index {
-    type Error = DecodeError;
-
     fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         Ok(Self(LinkHeader::parse(payload)?.index))
     }
@@ -149,12 +144,18 @@ impl Link {
     }
 }
 
+/// Returns the undecoded attributes in the `payload` of a link message.
+fn attributes(payload: &[u8]) -> Result<NlasIterator<'_>, DecodeError> {
+    /// The size of `struct ifinfomsg`.
+    const HEADER_LEN: usize = 16;
+    NlasIterator::new(payload.get(HEADER_LEN..).ok_or("truncated link message")?)
+}
+
 /// Returns whether the `payload` of a link notification reports only changed offload features.
 pub(crate) fn is_offload_change(payload: &[u8]) -> bool {
     const IFLA_EVENT_FEATURES: u32 = 2;
-    let Ok(header) = LinkHeader::parse(payload) else { return false };
-    NlasIterator::new(&payload[header.buffer_len()..]).flatten().any(|attribute| {
-        attribute.kind() == libc::IFLA_EVENT
+    attributes(payload).into_iter().flatten().any(|attribute| {
+        attribute.kind_bare() == libc::IFLA_EVENT
             && attribute.value() == IFLA_EVENT_FEATURES.to_ne_bytes()
     })
 }
@@ -179,8 +180,7 @@ pub(crate) fn up(name: &str) -> LinkMessage {
 
 /// Builds a message that creates a bridge.
 pub(crate) fn bridge(name: &str, data: Vec<InfoBridge>) -> LinkMessage {
-    // Use the generic builder, because `LinkBridge::new` would also bring the bridge up.
-    LinkMessageBuilder::<LinkBridge>::new(name).set_info_data(InfoData::Bridge(data)).build()
+    LinkBridge::new(name).set_info_data(InfoData::Bridge(data)).build()
 }
 
 /// Builds a message that creates a VXLAN device in `namespace`. The device's UDP socket stays in
@@ -192,9 +192,8 @@ pub(crate) fn vxlan(name: &str, namespace: &Namespace, data: Vec<InfoVxlan>) -> 
 
 /// Builds a message that creates a veth pair with the given `peer`.
 pub(crate) fn veth(name: &str, peer: LinkMessage) -> LinkMessage {
-    let veth =
-        LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth).name(name.to_owned());
-    veth.set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).build()
+    let veth = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth).name(name);
+    veth.set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)])).build()
 }
 
 /// Builds a message that creates a macvlan in `namespace`. `parent` is an interface index in the
@@ -254,7 +253,7 @@ impl Netlink {
     /// Returns all links by name, without statistics, which would double the size of the dump. The
     /// kernel then also omits the IPv6 address generation mode.
     pub(crate) fn links(&mut self) -> Result<BTreeMap<String, Link>, NetlinkError> {
-        self.links_of(at(0, [LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])]))
+        self.links_of(at(0, [LinkAttribute::ExtMask(LinkExtMask::SkipStats)]))
     }
 
     /// Returns all links by name, including their traffic counters.

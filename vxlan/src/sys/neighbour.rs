@@ -15,7 +15,6 @@ use weft_model::MacAddr;
 use crate::sys::{
     link::family,
     netlink::{Netlink, NetlinkError},
-    nft::address_of,
 };
 
 /// The attributes of a neighbour or FDB entry that the data plane uses.
@@ -33,8 +32,6 @@ pub(crate) struct Neighbour {
 }
 
 impl NetlinkDeserializable for Neighbour {
-    type Error = DecodeError;
-
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let (RouteNetlinkMessage::NewNeighbour(message)
         | RouteNetlinkMessage::DelNeighbour(message)) =
@@ -103,8 +100,9 @@ pub(crate) fn entry(
     mac: Option<MacAddr>,
 ) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header =
-        NeighbourHeader { family: family(ip), ifindex: index, state, ..message.header };
+    message.header.family = family(ip);
+    message.header.ifindex = index;
+    message.header.state = state;
     message.attributes.push(NeighbourAttribute::Destination(ip.into()));
     message
         .attributes
@@ -112,12 +110,10 @@ pub(crate) fn entry(
     message
 }
 
-/// Parses a destination, which `AF_BRIDGE` entries report as raw bytes.
 fn ip(address: NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(ip) => Some(ip.into()),
         NeighbourAddress::Inet6(ip) => Some(ip.into()),
-        NeighbourAddress::Other(bytes) => address_of(&bytes),
         _ => None,
     }
 }

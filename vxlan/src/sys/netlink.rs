@@ -8,9 +8,9 @@ use std::{
     io,
 };
 
-use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, Parseable as _};
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::{EncodeError, NetlinkDeserializable, NetlinkHeader, Parseable as _};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
 pub(crate) use socket::{BATCH, Message, Socket, TIMEOUT};
 pub(crate) use subscription::{Subscription, drain, ignore_ports, subscribe};
@@ -72,9 +72,9 @@ impl Netlink {
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> Result<Vec<T>, NetlinkError> {
-        self.0.inner.set_netlink_get_strict_chk(true)?;
+        self.0.inner.set_netlink_strict_chk(true)?;
         let found = self.dump(message);
-        self.0.inner.set_netlink_get_strict_chk(false)?;
+        self.0.inner.set_netlink_strict_chk(false)?;
         match found {
             Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(Vec::new()),
             other => other,
@@ -121,6 +121,8 @@ pub enum NetlinkError {
     Overrun,
     #[error("netlink dump was repeatedly interrupted by concurrent changes")]
     Interrupted,
+    #[error("cannot encode a netlink request")]
+    Unencodable(#[from] EncodeError),
     #[error("netlink socket I/O failed")]
     Socket(#[from] io::Error),
     #[error(transparent)]
@@ -181,7 +183,9 @@ impl NetfilterError {
             NetlinkError::Overrun => Self::Socket(Errno::ENOBUFS.into()),
             NetlinkError::Socket(error) => Self::Socket(error),
             NetlinkError::Namespace(error) => Self::Namespace(error),
-            NetlinkError::NoInterface { .. } => Self::Socket(io::Error::other(error)),
+            NetlinkError::Unencodable(_) | NetlinkError::NoInterface { .. } => {
+                Self::Socket(io::Error::other(error))
+            }
         }
     }
 }

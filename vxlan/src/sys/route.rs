@@ -11,7 +11,10 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHop, RouteType},
+    route::{
+        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHop,
+        RouteNextHopAttribute, RouteType,
+    },
 };
 use rtnetlink::RouteMessageBuilder;
 use weft_model::CollectTree as _;
@@ -38,8 +41,6 @@ pub(crate) struct Route {
 }
 
 impl NetlinkDeserializable for Route {
-    type Error = DecodeError;
-
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let message = RouteNetlinkMessage::deserialize(header, payload)?;
         let RouteNetlinkMessage::NewRoute(RouteMessage { header, attributes, .. }) = message else {
@@ -66,7 +67,11 @@ impl Route {
     pub(crate) fn paths(mut self) -> Vec<Self> {
         let hops = std::mem::take(&mut self.hops).into_iter();
         let path = |hop: RouteNextHop| {
-            Self { link: Some(hop.interface_index), ..self.clone() }.with(hop.attributes)
+            let gateway = hop.attributes.iter().find_map(|attribute| match attribute {
+                RouteNextHopAttribute::Gateway(address) => ip(address),
+                _ => None,
+            });
+            Self { link: Some(hop.interface_index), gateway, ..self.clone() }
         };
         if hops.len() == 0 { vec![self] } else { hops.map(path).collect() }
     }

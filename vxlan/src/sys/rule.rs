@@ -82,7 +82,7 @@ impl Rule {
                 RuleAttribute::Source(ip) => {
                     rule.from = IpNet::new(ip, message.header.src_len).ok()
                 }
-                RuleAttribute::Iifname(ref name) => rule.is_local = name == "lo",
+                RuleAttribute::IifName(ref name) => rule.is_local = name == "lo",
                 RuleAttribute::FwMark(mark) => rule.mark = mark,
                 RuleAttribute::Table(table) => rule.table = table,
                 _ => {}
@@ -103,7 +103,7 @@ impl Rule {
         message.header.src_len = from.map_or(0, |from| from.prefix_len());
         message.attributes.extend(from.map(|from| RuleAttribute::Source(from.network())));
         if is_local {
-            message.attributes.push(RuleAttribute::Iifname("lo".into()));
+            message.attributes.push(RuleAttribute::IifName("lo".into()));
         }
         if mark != 0 {
             message.attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mark)]);

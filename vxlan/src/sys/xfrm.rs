@@ -1,7 +1,7 @@
 //! Detects IPsec policies (`include/uapi/linux/xfrm.h`).
 
-use netlink_packet_core::NetlinkSerializable;
-use netlink_sys::protocols::NETLINK_XFRM;
+use libc::NETLINK_XFRM;
+use netlink_packet_core::{EmitWriter, Emitable, EncodeError, NetlinkMessagePayload};
 use nix::errno::Errno;
 
 use crate::sys::{
@@ -12,16 +12,16 @@ use crate::sys::{
 /// A request for all policies.
 struct GetPolicies;
 
-impl NetlinkSerializable for GetPolicies {
+impl NetlinkMessagePayload for GetPolicies {
     fn message_type(&self) -> u16 {
         XFRM_MSG_GETPOLICY
     }
+}
 
-    fn buffer_len(&self) -> usize {
-        0
+impl Emitable for GetPolicies {
+    fn emit_value(&self, _: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
+        Ok(())
     }
-
-    fn serialize(&self, _: &mut [u8]) {}
 }
 
 /// Returns whether `namespace` has an IPsec policy, ignoring policies that apply to only one

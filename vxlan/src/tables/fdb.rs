@@ -202,14 +202,14 @@ pub(crate) fn used_vteps(
 
 /// Adds a dumped `entry` of `port` to `fdb`, if it is a static entry or part of the flood list.
 fn learn(fdb: &mut Fdb, port: &str, entry: &Neighbour) {
-    let state = u16::from(entry.header.state);
+    let static_states = entry.header.state & (NeighbourState::NoArp | NeighbourState::Permanent);
     match (entry.is_bridged, entry.mac(), entry.ip.map(VtepAddr::from)) {
         // Skip `permanent` bridge entries, which the kernel creates for the bridge's own addresses.
-        (true, Some(mac), _) if state & (NUD_NOARP | NUD_PERMANENT) == NUD_NOARP => {
+        (true, Some(mac), _) if static_states == NeighbourState::NoArp => {
             fdb.bridged.insert(mac, port.to_owned());
         }
         // Skip entries that age out, so that the plan replaces them with static entries.
-        (false, Some(mac), Some(vtep)) if port == VXLAN && state & STATIC_STATES != 0 => {
+        (false, Some(mac), Some(vtep)) if port == VXLAN && !static_states.is_empty() => {
             fdb.unicast.insert(mac, vtep);
         }
         (false, None, Some(vtep)) if port == VXLAN && entry.octets == FLOOD_MAC => {
@@ -256,7 +256,8 @@ fn static_entry(link: u32, mac: [u8; 6], flags: NeighbourFlags) -> NeighbourMess
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = link;
-    message.header.state = NeighbourState::Other(NUD_NOARP | NUD_REACHABLE);
+    // As `bridge fdb … static`. The bridge requires the first state, and VXLAN the second.
+    message.header.state = NeighbourState::NoArp | NeighbourState::Reachable;
     message.header.flags = flags;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
     message
@@ -286,13 +287,6 @@ impl fmt::Display for FdbOp {
 
 /// The MAC address under which a VXLAN device lists the VTEPs that receive flooded frames.
 const FLOOD_MAC: [u8; 6] = [0; 6];
-
-/// Neighbour states (`include/uapi/linux/neighbour.h`). `bridge fdb … static` sets `NOARP`, which
-/// the bridge requires, and `REACHABLE`, which the VXLAN driver requires.
-const NUD_REACHABLE: u16 = 0x02;
-const NUD_NOARP: u16 = 0x40;
-const NUD_PERMANENT: u16 = 0x80;
-const STATIC_STATES: u16 = NUD_NOARP | NUD_PERMANENT;
 
 #[cfg(test)]
 mod tests {

@@ -176,7 +176,7 @@ fn route(family: Family, bridge: u32) -> RouteMessage {
     let mut message = route::default_route(bridge, next_hop(family));
     message.header.table = TABLE;
     // `onlink`, because the bridge may have no address in the next hop's subnet.
-    message.header.flags = RouteFlags::Onlink;
+    message.header.flags = RouteFlags::OnLink;
     message
 }
 

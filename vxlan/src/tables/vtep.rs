@@ -3,8 +3,9 @@
 
 use std::{fmt, net::IpAddr};
 
-use netlink_packet_core::Nla;
-use netlink_packet_route::link::{InfoBridgePort, InfoKind, InfoVxlan, LinkAttribute, VxlanDf};
+use netlink_packet_route::link::{
+    InfoBridgePort, InfoTun, InfoVxlan, LinkAttribute, TunType, VxlanDf,
+};
 use weft_model::{Vni, VtepAddr};
 
 use crate::{
@@ -221,20 +222,10 @@ pub(crate) fn is_tap(link: &Link) -> bool {
 }
 
 fn read_tap(link: &Link) -> TapIdentity {
-    let mut identity = TapIdentity { frames: false, multi_queue: false };
-    if link.kind != Some(InfoKind::Tun) {
-        return identity;
+    TapIdentity {
+        frames: link.tun.contains(&InfoTun::Type(TunType::Tap)),
+        multi_queue: link.tun.contains(&InfoTun::MultiQueue(true)),
     }
-    for setting in &link.tun {
-        let mut value = vec![0; setting.value_len()];
-        setting.emit_value(&mut value);
-        match setting.kind() {
-            IFLA_TUN_TYPE => identity.frames = value == [IFF_TAP],
-            IFLA_TUN_MULTI_QUEUE => identity.multi_queue = value == [1],
-            _ => {}
-        }
-    }
-    identity
 }
 
 impl fmt::Display for Identity {
@@ -255,7 +246,3 @@ impl fmt::Display for Identity {
 /// milliseconds while the tunnel serves other networks.
 pub(crate) const QUEUE_LENGTH: u32 = 2000;
 const TTL: u8 = 64;
-/// From `include/uapi/linux/if_link.h` and `include/uapi/linux/if_tun.h`.
-const IFLA_TUN_TYPE: u16 = 3;
-const IFLA_TUN_MULTI_QUEUE: u16 = 7;
-const IFF_TAP: u8 = 2;

@@ -126,7 +126,7 @@ pub(crate) fn describe(check: &Check) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::{Args as _, FromArgMatches as _};
+    use clap::FromArgMatches as _;
 
     use super::*;
 

@@ -22,7 +22,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
 };
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::runtime;
 
 use self::{

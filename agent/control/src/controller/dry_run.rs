@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use weft_model::CollectTree as _;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Waits for a reason to exit while feeding the systemd watchdog, then stops the subsystems.
 
-use std::{convert::Infallible, future::pending, io, time::Duration};
+use std::{future::pending, io, time::Duration};
 
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -62,7 +62,7 @@ impl Agent {
         let stale = tokio::select! {
             () = signals.stop_requested() => return Ok(Exit::Stopped),
             () = self.address_changed.cancelled() => return Ok(Exit::AddressChanged),
-            never = self.feed_watchdog() => match never {},
+            never = self.feed_watchdog() => never,
             stale = stale_state::found(&self.carrier, &self.gossip) => stale,
         };
         if tokio::time::timeout(GRACE, self.detach_reconnected()).await.is_err() {
@@ -72,8 +72,8 @@ impl Agent {
     }
 
     /// Notifies the systemd watchdog for as long as the core responds.
-    async fn feed_watchdog(&self) -> Infallible {
-        let Some(limit) = sd_notify::watchdog_enabled() else { return pending().await };
+    async fn feed_watchdog(&self) -> ! {
+        let Some(limit) = sd_notify::watchdog_enabled() else { pending().await };
         let mut beats = tokio::time::interval(limit / 3);
         loop {
             beats.tick().await;

@@ -1,6 +1,6 @@
 //! Accepts the connections to one network's socket.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use hyper::{Request, body::Incoming, service::service_fn};
 use tokio::{
@@ -36,13 +36,13 @@ pub(super) async fn serve(
     let service = service_fn(move |request: Request<Incoming>| {
         let api = Arc::clone(&shared);
         let (head, _) = request.into_parts();
-        async move { Ok::<_, Infallible>(api.respond(&head.method, &head.uri).await) }
+        async move { Ok::<_, !>(api.respond(&head.method, &head.uri).await) }
     });
 
     let name = format!("the Docker API of network {network}");
     tokio::select! {
         () = until_idle(&api, &stop) => {}
-        never = http::serve(&name, MAX_CONNECTIONS, listener, service, findings) => match never {},
+        never = http::serve(&name, MAX_CONNECTIONS, listener, service, findings) => never,
     }
 }
 

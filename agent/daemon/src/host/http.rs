@@ -1,7 +1,7 @@
 //! An HTTP server that limits connections, so that untrusted clients cannot exhaust the agent's
 //! resources.
 
-use std::{convert::Infallible, error::Error, time::Duration};
+use std::{error::Error, time::Duration};
 
 use axum::{extract::ConnectInfo, serve::Listener};
 use hyper::{
@@ -29,9 +29,9 @@ pub(crate) async fn serve<S, B>(
     mut listener: impl Listener<Addr: Clone + Sync>,
     service: S,
     findings: Reporter,
-) -> Infallible
+) -> !
 where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
+    S: Service<Request<Incoming>, Response = Response<B>, Error = !, Future: Send>,
     S: Clone + Send + 'static,
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
@@ -114,7 +114,7 @@ mod tests {
         };
         tokio::select! {
             () = clients => {}
-            never = serve("the test socket", 2, Queue(listener), service, findings.reporter()) => match never {},
+            never = serve("the test socket", 2, Queue(listener), service, findings.reporter()) => never,
         }
     }
 

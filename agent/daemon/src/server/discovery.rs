@@ -1,9 +1,6 @@
 //! The route for Prometheus HTTP service discovery.
 
-use std::{
-    convert::Infallible,
-    net::{IpAddr, SocketAddr},
-};
+use std::net::{IpAddr, SocketAddr};
 
 use axum::{
     extract::{ConnectInfo, FromRequestParts, State},
@@ -94,9 +91,9 @@ impl Caller {
 impl Reads for Caller {}
 
 impl<S: Send + Sync> FromRequestParts<S> for Caller {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         let listener = parts.extensions.get::<Listener>().copied();
         let host = parts.headers.get(HOST).filter(|_| listener.is_some());
         Ok(Self {

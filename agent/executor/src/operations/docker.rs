@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use digest_io::IoWrapper;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -255,11 +256,11 @@ fn create_unless_present(
 
 /// Returns the checksum of the contents of all files in an archive.
 fn content_checksum(archive: impl io::Read) -> io::Result<String> {
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     for entry in tar::Archive::new(archive).entries()? {
         io::copy(&mut entry?, &mut hasher)?;
     }
-    Ok(hex::encode(hasher.finalize()))
+    Ok(hex::encode(hasher.0.finalize()))
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Runs the Compose commands that have the user's own streams: `exec` and `logs`.
 
 use std::{
-    convert::Infallible,
     fs::File,
     io,
     os::{fd::AsFd as _, unix::process::CommandExt as _},
@@ -22,7 +21,7 @@ use crate::{
 };
 
 /// Replaces this process with a Compose command on this host.
-pub fn run_here(command: &Foreground) -> anyhow::Result<Infallible> {
+pub fn run_here(command: &Foreground) -> anyhow::Result<!> {
     Err(compose(&Programs::find()?, command).exec()).context("cannot run Compose")
 }
 

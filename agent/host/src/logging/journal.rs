@@ -83,9 +83,9 @@ impl Entry {
 
     /// Appends a field in the length-prefixed form, which allows newlines in the value.
     fn put(&mut self, name: &str, value: &str) {
-        self.datagram.extend(name.bytes().chain([b'\n']));
+        self.datagram.extend(name.bytes().chain(*b"\n"));
         self.datagram.extend((value.len() as u64).to_le_bytes());
-        self.datagram.extend(value.bytes().chain([b'\n']));
+        self.datagram.extend(value.bytes().chain(*b"\n"));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use rand::{Rng, seq::SliceRandom};
+use rand::{RngExt, seq::SliceRandom};
 use weft_model::{CollectTree as _, DnsName};
 
 use super::{Lookup, Search, Source, Target, View, split_srv_prefix};
@@ -15,7 +15,7 @@ use crate::{
 impl<'a> View<'a> {
     /// Looks up the SRV targets of `<service>` or `tasks.<service>`, optionally prefixed with
     /// `_port._protocol`. Falls back to an ordinary lookup if no backend matches.
-    pub(crate) fn find_backends(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
+    pub(crate) fn find_backends(&self, name: &Key, rng: &mut impl RngExt) -> Lookup {
         let mut targets = self.targets(name).unwrap_or_default();
         targets.shuffle(rng);
         if targets.is_empty() {

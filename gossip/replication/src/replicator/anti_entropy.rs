@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Instant};
 
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{Effect, Replicator, StaleCheck};
@@ -320,8 +320,7 @@ impl Replicator {
         // Choose twice as many peers as there are exchanges. The extra peers get only a digest
         // hash, which is cheap because a matching hash gets no response.
         let candidates = self.sync_candidates(running, is_idle, now);
-        let partners: Vec<_> =
-            candidates.choose_multiple(&mut self.rng, 2 * exchanges).copied().collect();
+        let partners: Vec<_> = candidates.sample(&mut self.rng, 2 * exchanges).copied().collect();
 
         // The stale-state check needs a full exchange, so send no hashes while it runs.
         let use_hashes = is_large_cluster && self.stale_check.is_none();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use weft_model::{ClusterView, CollectTree as _, NetworkId, NodeId};
 
 use super::{Effect, Replicator};

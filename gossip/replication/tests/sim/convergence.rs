@@ -1,6 +1,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IteratorRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IteratorRandom};
 use weft_model::NetworkRecord;
 use weft_replication::{Key, Record};
 
@@ -102,9 +102,7 @@ fn step(
         78..90 => revive(cluster, down, rng),
         90..95 => {
             let count = rng.random_range(1..=size / 2);
-            cluster
-                .network
-                .isolate((1..=size).choose_multiple(rng, count.into()).into_iter().map(address));
+            cluster.network.isolate((1..=size).sample(rng, count.into()).into_iter().map(address));
         }
         _ => cluster.network.heal(),
     }

@@ -1,6 +1,6 @@
 //! Chooses the events of a run.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use weft_testbed::Disk;
 
 use super::{

@@ -7,7 +7,7 @@ mod incidents;
 
 use std::collections::VecDeque;
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::draw::{Draw, Weights};
 use super::{

@@ -65,7 +65,7 @@ fn run(seed: u64) -> anyhow::Result<()> {
     };
     // The previous release writes the first records.
     let services: Vec<_> = CONTAINERS[..4].iter().enumerate().collect();
-    for (turn, (at, (_, names))) in services.choose_multiple(&mut random, 3).enumerate() {
+    for (turn, (at, (_, names))) in services.sample(&mut random, 3).enumerate() {
         if turn == 1 {
             site.switch_to(lab.hosts(), &current)?;
         }

@@ -1,6 +1,6 @@
 //! Generates a Compose project over the keys that affect networking and storage.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use serde_json::{Value, json};
 
 pub(super) const SERVICES: [&str; 5] = ["sa", "sb", "sc", "sd", "se"];

@@ -2,7 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use tokio::time::{self, Instant};
 use weft_model::Chain;
 

@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-use netlink_sys::{SocketAddr, protocols::NETLINK_NETFILTER};
+use libc::NETLINK_NETFILTER;
+use netlink_sys::SocketAddr;
 
 use super::{
     keepalive,
@@ -42,7 +43,7 @@ impl Tables {
     ) -> Result<Self, NetlinkError> {
         sandbox.run(|| {
             // Binding the notification socket to `LOCK_PORT` takes the lock.
-            let mut notifications = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
+            let notifications = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
             notifications.bind(&SocketAddr::new(LOCK_PORT, 0))?;
             notifications.add_membership(NFNLGRP_NFTABLES)?;
             let requests = Socket::open(NETLINK_NETFILTER)?;

@@ -241,8 +241,8 @@ mod tests {
     fn vlan_request_matches_iproute2() {
         // `ip link add link lan0 name lan0.50 type vlan id 50`, where lan0 has the index 3.
         let message = link::vlan("lan0.50", 3, 50);
-        let mut bytes = vec![0; message.buffer_len()];
-        message.emit(&mut bytes);
+        let mut bytes = Vec::new();
+        message.emit(&mut bytes).unwrap();
         let (header, attributes) = bytes.split_at(16);
         assert_eq!(header, [0; 16]);
         let id = attribute(1, &50_u16.to_ne_bytes());

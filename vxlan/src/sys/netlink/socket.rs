@@ -4,13 +4,14 @@
 //! returns and an asynchronous socket would gain nothing. Responses are passed to the caller
 //! undecoded, which lets it skip the attributes that it does not need.
 
-use std::{collections::BTreeSet, io, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::{
     Emitable as _, NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST,
-    NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkSerializable, NlasIterator,
+    NetlinkBuffer, NetlinkHeader, NetlinkMessagePayload, NlasIterator,
 };
-use netlink_sys::{SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_sys::SocketAddr;
 use nix::{
     errno::Errno,
     sys::socket::{setsockopt, sockopt},
@@ -46,8 +47,8 @@ enum Dump<T> {
 
 impl Socket {
     /// Opens a socket in the calling thread's network namespace.
-    pub(crate) fn open(protocol: isize) -> Result<Self, NetlinkError> {
-        let mut inner = netlink_sys::Socket::new(protocol)?;
+    pub(crate) fn open(protocol: i32) -> Result<Self, NetlinkError> {
+        let inner = netlink_sys::Socket::new(protocol)?;
         let port = inner.bind_auto()?.port_number();
         inner.set_cap_ack(true)?;
         inner.set_ext_ack(true)?;
@@ -62,15 +63,15 @@ impl Socket {
     }
 
     /// Sends up to [`BATCH`] requests in one datagram and returns one result for each.
-    pub(crate) fn execute<'a, M: NetlinkSerializable + 'a>(
+    pub(crate) fn execute<'a, M: NetlinkMessagePayload + 'a>(
         &mut self,
         requests: impl ExactSizeIterator<Item = (&'a M, u16)>,
     ) -> Vec<Result<(), NetlinkError>> {
         // Each request's result is `None` until its acknowledgement arrives.
         let mut results: Vec<_> = (0..requests.len()).map(|_| None).collect();
-        let (first, bytes) =
-            self.encode(requests.map(|(message, flags)| (message, flags | NLM_F_ACK)));
-        let mut failure = self.send(&bytes).err();
+        let first = self.next_sequence();
+        let encoded = self.encode(requests.map(|(message, flags)| (message, flags | NLM_F_ACK)));
+        let mut failure = encoded.and_then(|bytes| self.send(&bytes)).err();
 
         // An acknowledgement is an `NLMSG_ERROR` message, even after success. The requests have
         // consecutive sequence numbers from `first`, so the number identifies the request.
@@ -94,11 +95,12 @@ impl Socket {
     ///
     /// Returns the first error with the index of the request that caused it, or 0 for an error of
     /// the socket itself.
-    pub(crate) fn execute_unacknowledged<'a, M: NetlinkSerializable + 'a>(
+    pub(crate) fn execute_unacknowledged<'a, M: NetlinkMessagePayload + 'a>(
         &mut self,
         requests: impl Iterator<Item = (&'a M, u16)>,
     ) -> Result<(), (usize, NetlinkError)> {
-        let (first, bytes) = self.encode(requests);
+        let first = self.next_sequence();
+        let bytes = self.encode(requests).map_err(|error| (0, error))?;
         let last = self.sequence.wrapping_sub(first);
         // The whole datagram must fit into the socket's send buffer.
         if self.send_buffer_bytes < bytes.len() {
@@ -129,7 +131,7 @@ impl Socket {
     /// Requests one object and returns the first response that `decode` accepts.
     pub(crate) fn get<T>(
         &mut self,
-        request: &impl NetlinkSerializable,
+        request: &impl NetlinkMessagePayload,
         decode: impl Fn(Message<'_>) -> Option<T>,
     ) -> Result<T, NetlinkError> {
         self.exchange(request, 0, |message| match message.message_type() {
@@ -144,7 +146,7 @@ impl Socket {
     /// then be missing.
     pub(crate) fn dump<T: Default>(
         &mut self,
-        request: &impl NetlinkSerializable,
+        request: &impl NetlinkMessagePayload,
         collect: impl Fn(&mut T, Message<'_>),
     ) -> Result<T, NetlinkError> {
         for _ in 0..DUMP_ATTEMPTS {
@@ -163,7 +165,7 @@ impl Socket {
     /// missed by all attempts. The result may include entries that were deleted meanwhile.
     pub(crate) fn dump_merged<T>(
         &mut self,
-        request: &impl NetlinkSerializable,
+        request: &impl NetlinkMessagePayload,
         entry: impl Fn(Message<'_>) -> Option<(u64, T)>,
     ) -> Result<Vec<T>, NetlinkError> {
         let collect =
@@ -188,7 +190,7 @@ impl Socket {
 
     fn dump_once<T: Default>(
         &mut self,
-        request: &impl NetlinkSerializable,
+        request: &impl NetlinkMessagePayload,
         collect: &impl Fn(&mut T, Message<'_>),
     ) -> Result<Dump<T>, NetlinkError> {
         let mut entries = T::default();
@@ -215,11 +217,12 @@ impl Socket {
     /// Sends one request and passes its responses to `on_response` until that returns a result.
     fn exchange<T>(
         &mut self,
-        request: &impl NetlinkSerializable,
+        request: &impl NetlinkMessagePayload,
         flags: u16,
         mut on_response: impl FnMut(Message<'_>) -> Option<Result<T, NetlinkError>>,
     ) -> Result<T, NetlinkError> {
-        let (sequence, bytes) = self.encode([(request, flags)].into_iter());
+        let sequence = self.next_sequence();
+        let bytes = self.encode([(request, flags)].into_iter())?;
         self.send(&bytes)?;
 
         let mut result = None;
@@ -235,40 +238,41 @@ impl Socket {
         }
     }
 
-    /// Encodes `requests` into one datagram, with consecutive sequence numbers. Returns the first
-    /// of those numbers and the datagram.
-    fn encode<'a, M: NetlinkSerializable + 'a>(
+    fn next_sequence(&self) -> u32 {
+        self.sequence.wrapping_add(1)
+    }
+
+    /// Encodes `requests` into one datagram, with consecutive sequence numbers.
+    fn encode<'a, M: NetlinkMessagePayload + 'a>(
         &mut self,
         requests: impl Iterator<Item = (&'a M, u16)>,
-    ) -> (u32, Vec<u8>) {
-        let first = self.sequence.wrapping_add(1);
-        let mut bytes = Vec::new();
+    ) -> Result<Vec<u8>, NetlinkError> {
+        let mut datagram = Vec::new();
+        let mut payload = Vec::new();
         for (message, flags) in requests {
-            self.sequence = self.sequence.wrapping_add(1);
-            let start = bytes.len();
-            let length = NLMSG_HDRLEN + message.buffer_len();
-            let mut header = NetlinkHeader::default();
-            header.length = length as u32;
-            header.message_type = message.message_type();
-            header.flags = NLM_F_REQUEST | flags;
-            header.sequence_number = self.sequence;
+            self.sequence = self.next_sequence();
+            payload.clear();
+            message.emit(&mut payload)?;
 
-            bytes.resize(start + length.next_multiple_of(NLMSG_ALIGNTO), 0);
-            header.emit(&mut bytes[start..]);
-            message.serialize(&mut bytes[start + NLMSG_HDRLEN..start + length]);
+            let mut header = NetlinkHeader::new(NLM_F_REQUEST | flags, self.sequence, 0);
+            header.length = (NetlinkHeader::LEN + payload.len()) as u32;
+            header.message_type = message.message_type();
+            header.emit(&mut datagram)?;
+            datagram.extend_from_slice(&payload);
+            datagram.resize(datagram.len().next_multiple_of(NLMSG_ALIGNTO), 0);
         }
-        (first, bytes)
+        Ok(datagram)
     }
 
     fn send(&self, bytes: &[u8]) -> Result<(), NetlinkError> {
-        retry_on_eintr(|| self.inner.send_to(bytes, &SocketAddr::new(0, 0), 0))?;
+        self.inner.send_to(bytes, &SocketAddr::new(0, 0), 0)?;
         Ok(())
     }
 
     /// Reads one datagram and passes each message in it to `on_message`.
     fn receive(&self, flags: i32, on_message: impl FnMut(Message<'_>)) -> Result<(), NetlinkError> {
         let mut buffer = ReceiveBuffer::take();
-        let received = retry_on_eintr(|| self.inner.recv(&mut &mut buffer[..], flags));
+        let received = self.inner.recv(&mut buffer, flags);
         let length = received.map_err(|error| match error.raw_os_error() {
             Some(libc::EAGAIN) => NetlinkError::Unanswered,
             Some(libc::ENOBUFS) => NetlinkError::Overrun,
@@ -288,7 +292,7 @@ fn union<T>(newer: Vec<(u64, T)>, older: Vec<(u64, T)>) -> Vec<(u64, T)> {
 /// Splits a datagram into messages, stopping at the first truncated one.
 pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
-        let message = NetlinkBuffer::new_checked(datagram).ok()?;
+        let message = NetlinkBuffer::new(datagram).ok()?;
         let length = (message.length() as usize).next_multiple_of(NLMSG_ALIGNTO);
         datagram = datagram.get(length..).unwrap_or_default();
         Some(message)
@@ -297,7 +301,7 @@ pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>>
 
 /// Sizes the receive buffer for a burst, because the kernel drops messages that do not fit.
 /// Exceeding `net.core.rmem_max` requires `CAP_NET_ADMIN`.
-pub(super) fn enlarge_receive_buffer(socket: &netlink_sys::Socket, protocol: isize) {
+pub(super) fn enlarge_receive_buffer(socket: &netlink_sys::Socket, protocol: i32) {
     let bytes = if protocol == NETLINK_NETFILTER { 16 << 20 } else { 8 << 20 };
     if setsockopt(socket, sockopt::RcvBufForce, &bytes).is_err() {
         let _ = setsockopt(socket, sockopt::RcvBuf, &bytes);
@@ -310,7 +314,7 @@ pub(super) fn enlarge_receive_buffer(socket: &netlink_sys::Socket, protocol: isi
 fn status(message: &Message<'_>) -> Result<(), NetlinkError> {
     let attributes_offset = match message.message_type() {
         // `NETLINK_CAP_ACK` limits the echoed request to its header.
-        NLMSG_ERROR => NLMSG_HDRLEN,
+        NLMSG_ERROR => NetlinkHeader::LEN,
         NLMSG_DONE => 0,
         _ => return Ok(()),
     };
@@ -323,19 +327,11 @@ fn status(message: &Message<'_>) -> Result<(), NetlinkError> {
     let has_attributes = message.flags() & NLM_F_ACK_TLVS != 0;
     let attributes = if has_attributes { rest.get(attributes_offset..) } else { None };
     let text = NlasIterator::new(attributes.unwrap_or_default())
-        .map_while(Result::ok)
-        .find(|attribute| attribute.kind() == NLMSGERR_ATTR_MSG)
+        .into_iter()
+        .flatten()
+        .find(|attribute| attribute.kind_bare() == NLMSGERR_ATTR_MSG)
         .map(|text| String::from_utf8_lossy(text.value()).trim_end_matches('\0').to_owned());
     Err(NetlinkError::Refused { errno: Errno::from_raw(code.saturating_neg()), text })
-}
-
-fn retry_on_eintr<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            other => return other,
-        }
-    }
 }
 
 /// The maximum number of acknowledged requests per datagram. Sizes from 64 to 128 were the fastest
@@ -346,20 +342,21 @@ const DUMP_ATTEMPTS: usize = 5;
 const SEND_MARGIN_BYTES: usize = 1 << 20;
 // From `include/uapi/linux/netlink.h`.
 const NLMSG_ALIGNTO: usize = 4;
-const NLMSG_HDRLEN: usize = 16;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
 #[cfg(test)]
 mod tests {
+    use libc::NETLINK_ROUTE;
     use netlink_packet_route::{RouteNetlinkMessage, address::AddressMessage};
-    use netlink_sys::protocols::NETLINK_ROUTE;
 
     use super::*;
 
     #[test]
     fn dump_reports_error_inside_nlmsg_done() {
         let mut socket = Socket::open(NETLINK_ROUTE).unwrap();
-        socket.inner.set_netlink_get_strict_chk(true).unwrap();
+        socket.inner.set_netlink_strict_chk(true).unwrap();
         let mut filter = AddressMessage::default();
         filter.header.family = netlink_packet_route::AddressFamily::Inet;
         filter.header.index = i32::MAX.cast_unsigned();
@@ -384,20 +381,21 @@ mod tests {
             [&(4 + value.len() as u16).to_ne_bytes(), &kind.to_ne_bytes(), value].concat()
         };
         let attributes = [attribute(2, &[0; 4]), attribute(NLMSGERR_ATTR_MSG, b"bad\0")].concat();
-        let echoed = [&[0; NLMSG_HDRLEN], &attributes[..]].concat();
+        let echoed = [&[0; NetlinkHeader::LEN], &attributes[..]].concat();
 
         assert_eq!(text(NLMSG_ERROR, NLM_F_ACK_TLVS, &echoed).as_deref(), Some("bad"));
         assert_eq!(text(NLMSG_DONE, NLM_F_ACK_TLVS, &attributes).as_deref(), Some("bad"));
         assert_eq!(text(NLMSG_ERROR, 0, &echoed), None);
-        assert_eq!(text(NLMSG_ERROR, NLM_F_ACK_TLVS, &echoed[..NLMSG_HDRLEN + 10]), None);
+        assert_eq!(text(NLMSG_ERROR, NLM_F_ACK_TLVS, &echoed[..NetlinkHeader::LEN + 10]), None);
     }
 
     /// Returns the text of an `EINVAL` message whose error code is followed by `rest`.
     fn text(kind: u16, flags: u16, rest: &[u8]) -> Option<String> {
-        let mut bytes = [&[0; NLMSG_HDRLEN][..], &(-libc::EINVAL).to_ne_bytes(), rest].concat();
-        let mut header = NetlinkHeader::default();
-        (header.length, header.message_type, header.flags) = (bytes.len() as u32, kind, flags);
-        header.emit(&mut bytes);
+        let payload = [&(-libc::EINVAL).to_ne_bytes(), rest].concat();
+        let length = (NetlinkHeader::LEN + payload.len()) as u32;
+        let mut bytes = Vec::new();
+        NetlinkHeader::from_wire(length, kind, flags, 0, 0).emit(&mut bytes).unwrap();
+        bytes.extend(payload);
         match status(&messages(&bytes).next().unwrap()) {
             Err(NetlinkError::Refused { errno: Errno::EINVAL, text }) => text,
             other => panic!("{other:?}"),

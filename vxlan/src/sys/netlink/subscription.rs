@@ -23,14 +23,14 @@ impl Subscription {
     /// Subscribes to `groups` in `namespace`. Must be called inside a tokio runtime.
     pub(crate) fn open(
         namespace: &Namespace,
-        protocol: isize,
+        protocol: i32,
         groups: &[u32],
     ) -> Result<Self, NetlinkError> {
         let runtime = Handle::current();
         namespace.run(|| {
             let _context = runtime.enter();
-            let mut socket = TokioSocket::new(protocol)?;
-            subscribe(socket.socket_mut(), groups)?;
+            let socket = TokioSocket::new(protocol)?;
+            subscribe(socket.socket_ref(), groups)?;
             enlarge_receive_buffer(socket.socket_ref(), protocol);
             Ok(Self(socket))
         })
@@ -73,14 +73,10 @@ impl Subscription {
     ) -> Option<T> {
         poll_fn(|context| {
             let mut buffer = ReceiveBuffer::take();
-            // `poll_recv` advances `free` past the bytes that it writes.
-            let mut free = &mut buffer[..];
-            if ready!(self.0.poll_recv(context, &mut free)).is_err() {
+            let Ok(length) = ready!(self.0.poll_recv(context, &mut buffer)) else {
                 return Poll::Ready(Some(lost));
-            }
-            let unused = free.len();
-            let datagram = &buffer[..buffer.len() - unused];
-            Poll::Ready(messages(datagram).filter_map(&mut classify).max())
+            };
+            Poll::Ready(messages(&buffer[..length]).filter_map(&mut classify).max())
         })
         .await
     }
@@ -107,7 +103,7 @@ pub(crate) fn ignore_ports(
 }
 
 /// Binds `socket` and joins the multicast `groups`.
-pub(crate) fn subscribe(socket: &mut netlink_sys::Socket, groups: &[u32]) -> io::Result<()> {
+pub(crate) fn subscribe(socket: &netlink_sys::Socket, groups: &[u32]) -> io::Result<()> {
     socket.bind_auto()?;
     groups.iter().try_for_each(|group| socket.add_membership(*group))
 }
@@ -121,7 +117,7 @@ pub(crate) fn drain<T: Copy + Ord>(
     let mut greatest = None;
     let mut buffer = ReceiveBuffer::take();
     loop {
-        match socket.recv(&mut &mut buffer[..], libc::MSG_DONTWAIT) {
+        match socket.recv(&mut buffer, libc::MSG_DONTWAIT) {
             Ok(length) => {
                 greatest = messages(&buffer[..length]).filter_map(&mut classify).max().max(greatest)
             }

@@ -3,8 +3,8 @@
 //! Frequent changes use this client instead of the `nft` binary, which reads a whole table before
 //! adding to it and waits on exit until the kernel has freed everything it deleted.
 
-use netlink_packet_core::NetlinkSerializable;
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
+use netlink_packet_core::{EmitWriter, Emitable, EncodeError, NetlinkMessagePayload};
 use nix::errno::Errno;
 
 use super::{
@@ -27,24 +27,22 @@ pub(crate) struct Request {
     pub(crate) body: Writer,
 }
 
-impl NetlinkSerializable for Request {
+impl NetlinkMessagePayload for Request {
     fn message_type(&self) -> u16 {
         self.kind
     }
+}
 
-    fn buffer_len(&self) -> usize {
-        NFGENMSG_LEN + self.body.0.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
+impl Emitable for Request {
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
         let res_id = match self.kind {
             NFNL_MSG_BATCH_BEGIN | NFNL_MSG_BATCH_END => NFNL_SUBSYS_NFTABLES,
             _ => 0,
         };
         let [high, low] = res_id.to_be_bytes();
-        let (header, body) = buffer.split_at_mut(NFGENMSG_LEN);
-        header.copy_from_slice(&[self.family, libc::NFNETLINK_V0 as u8, high, low]);
-        body.copy_from_slice(&self.body.0);
+        out.append(&[self.family, libc::NFNETLINK_V0 as u8, high, low]);
+        out.append(&self.body.0);
+        Ok(())
     }
 }
 
@@ -151,7 +149,7 @@ pub(crate) fn transaction(requests: &[Request]) -> impl Iterator<Item = (&Reques
 }
 
 /// Returns the attributes of an nfnetlink message.
-pub(crate) fn body<'a>(message: &Message<'a>) -> &'a [u8] {
+pub(crate) fn body<'a>(message: &'a Message<'_>) -> &'a [u8] {
     message.payload().get(NFGENMSG_LEN..).unwrap_or_default()
 }
 

@@ -23,20 +23,19 @@ pub(super) fn sum(bytes: &[u8]) -> u16 {
     // Sum native-endian words and swap once at the end (RFC 1071 §2 B). Four accumulators let the
     // compiler vectorise the loop.
     let mut sums = [0u64; 4];
-    let mut blocks = bytes.chunks_exact(16);
-    for block in &mut blocks {
-        for (sum, word) in sums.iter_mut().zip(block.chunks_exact(4)) {
-            *sum +=
-                u64::from(u32::from_ne_bytes(word.try_into().expect("each chunk has four bytes")));
+    let (blocks, rest) = bytes.as_chunks::<16>();
+    for block in blocks {
+        for (sum, word) in sums.iter_mut().zip(block.as_chunks().0) {
+            *sum += u64::from(u32::from_ne_bytes(*word));
         }
     }
 
     let mut total = sums.iter().sum::<u64>();
-    let mut words = blocks.remainder().chunks_exact(2);
-    for word in &mut words {
-        total += u64::from(u16::from_ne_bytes(word.try_into().expect("each chunk has two bytes")));
+    let (words, rest) = rest.as_chunks();
+    for word in words {
+        total += u64::from(u16::from_ne_bytes(*word));
     }
-    if let [last] = words.remainder() {
+    if let [last] = rest {
         total += u64::from(u16::from_ne_bytes([*last, 0]));
     }
     u16::from_be(fold(total))

@@ -41,8 +41,9 @@ impl Probe {
         body[4..6].copy_from_slice(&self.size.to_le_bytes());
         let queues = self.epochs.len().min(usize::from(QUEUES));
         body[6] = queues as u8;
-        for (buf, epoch) in body[PROBE..].chunks_exact_mut(2).zip(&self.epochs[..queues]) {
-            buf.copy_from_slice(&epoch.to_le_bytes());
+        let (slots, _) = body[PROBE..].as_chunks_mut();
+        for (slot, epoch) in slots.iter_mut().zip(&self.epochs[..queues]) {
+            *slot = epoch.to_le_bytes();
         }
         packet
     }
@@ -65,7 +66,7 @@ impl Probe {
         Ok(Self {
             id: u32::from_le_bytes([*i0, *i1, *i2, *i3]),
             size: u16::from_le_bytes([*s0, *s1]),
-            epochs: epochs.chunks_exact(2).map(|e| u16::from_le_bytes([e[0], e[1]])).collect(),
+            epochs: epochs.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect(),
         })
     }
 }

@@ -83,7 +83,6 @@ const BUSY_PAUSE: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use super::*;
 
@@ -96,7 +95,7 @@ mod tests {
                 Block::No => polled += 1,
                 Block::Yes => slept += 1,
             }
-            Ok::<_, Infallible>(polled + slept >= calls)
+            Ok::<_, !>(polled + slept >= calls)
         };
         let Ok(()) = poll.wait(ready);
         (polled, slept)
@@ -115,7 +114,7 @@ mod tests {
         let Ok(()) = poll.wait(|block| {
             let start = Instant::now();
             while start.elapsed() <= SPARSE_GAP {}
-            Ok::<_, Infallible>(block == Block::Yes)
+            Ok::<_, !>(block == Block::Yes)
         });
         poll.resume = Instant::now();
         assert_eq!(wait(&mut poll, 1), (0, 1));

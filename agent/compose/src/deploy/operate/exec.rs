@@ -78,7 +78,7 @@ impl Exec {
             if installation.is_here(host.id) {
                 failures.warn();
                 announce();
-                match weft_executor::run_here(&call)? {}
+                weft_executor::run_here(&call)?
             }
             if let Some(command) =
                 failures.note(&host.name, installation.launch(host, &call, input))

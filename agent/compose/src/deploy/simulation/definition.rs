@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -157,7 +157,7 @@ impl Service {
         let stores =
             [Mount::NamedVolume, Mount::AnonymousVolume, Mount::ImageVolume, Mount::DataDirectory];
         let count = random.random_range(1..=2);
-        let mounts = stores.choose_multiple(random, count).copied().collect();
+        let mounts = stores.sample(random, count).copied().collect();
         Self { mounts, has_check: true, ..Self::new(name, Role::Database, random) }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use weft_executor::protocol::Request;
 
 use super::host::Extent;
@@ -75,7 +75,7 @@ impl Fault {
         let rare: Vec<_> = KINDS.iter().filter(|kind| !kind.starts_with("Write")).collect();
         Self {
             position: random.random_range(0..expected_steps),
-            kinds: rare.choose_multiple(random, 2).map(|kind| **kind).collect(),
+            kinds: rare.sample(random, 2).map(|kind| **kind).collect(),
             extent: *[Extent::Nothing, Extent::Part, Extent::Whole].choose(random).unwrap(),
             failure: *[Failure::Error, Failure::LostLogin, Failure::Death].choose(random).unwrap(),
         }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use weft_model::CollectTree as _;
 
 use super::{
@@ -241,8 +241,7 @@ impl Scenario {
             _ => 1,
         };
         let all: Vec<_> = (1..=self.host_count).map(|number| format!("h{number}")).collect();
-        let hosts: BTreeSet<_> =
-            all.choose_multiple(&mut self.random, count).cloned().collect_tree();
+        let hosts: BTreeSet<_> = all.sample(&mut self.random, count).cloned().collect_tree();
         self.operator.place(&service.name, hosts);
     }
 

@@ -74,7 +74,7 @@ fn summary(mut routes: Vec<IpNet>, limit: usize) -> Vec<IpNet> {
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
     use crate::{

@@ -1,6 +1,6 @@
 use std::{net::Ipv6Addr, sync::Arc};
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_model::{
     Bucket, CheckResult, EndpointId, Hold, HoldRecord, Loan, LoanRecord, Member, Unit,
 };

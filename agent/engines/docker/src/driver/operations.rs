@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 use weft_container::engine::{ContainerInspect, ContainerSummary};
 use weft_control::{

@@ -6,7 +6,7 @@ use std::{
 };
 
 use rand::{
-    Rng as _,
+    RngExt as _,
     seq::{IndexedRandom as _, IteratorRandom as _},
 };
 use serde_json::json;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, channel::mpsc};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 use weft_control::{
     Event,

@@ -119,7 +119,7 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
     traffic.set_flows(of(Route::Flow).map(|probe| probe.path.dial.clone()).collect());
     let denied = tcp(Route::Direct).chain(tcp(Route::Restricted));
     let denied = denied.filter(|probe| probe.allowed.iter().all(Option::is_none));
-    traffic.set_sentinels(denied.map(|probe| probe.path.clone()).choose_multiple(rng, SENTINELS));
+    traffic.set_sentinels(denied.map(|probe| probe.path.clone()).sample(rng, SENTINELS));
     let routes = [Route::Direct, Route::Vip, Route::Published];
     let streams =
         [Kind::Busy, Kind::Pooled].into_iter().flat_map(|kind| routes.map(|it| (it, kind)));
@@ -128,7 +128,7 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
     for (route, kind) in streams.chain(half_closed) {
         let open = tcp(route).filter(|probe| !probe.allowed.contains(&None));
         let room = STREAMS_PER_ROUTE - traffic.count_streams(route, kind);
-        let paths = open.map(|probe| probe.path.clone()).choose_multiple(rng, room);
+        let paths = open.map(|probe| probe.path.clone()).sample(rng, room);
         let replies = exchange(paths.iter().map(|path| &path.dial), Duration::from_secs(5));
         for (mut path, reply) in paths.into_iter().zip(replies) {
             if let Ok((greeting, socket)) = reply

@@ -22,7 +22,7 @@ pub(super) struct LargeRequests<'a>(Vec<&'a Probe>);
 
 impl<'a> LargeRequests<'a> {
     pub(super) fn sample(probes: &'a [Probe], rng: &mut StdRng) -> Self {
-        Self(probes.iter().filter(|probe| probe.is_served()).choose_multiple(rng, SAMPLE))
+        Self(probes.iter().filter(|probe| probe.is_served()).sample(rng, SAMPLE))
     }
 
     pub(super) fn count(&self) -> usize {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::{
-    Rng as _,
+    RngExt as _,
     rngs::StdRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
@@ -330,9 +330,8 @@ impl Draw<'_> {
                 .collect::<Vec<_>>(),
             audit: action == Action::Deny && self.chance(10),
         };
-        // Some policies become halves of a lockdown by domain. A copy of the generator decides, so
-        // that a seed's other steps do not depend on the choice.
-        let (choice, to) = (self.rng.clone().random_range(0..8), Selector::default());
+        // Some policies become halves of a lockdown by domain.
+        let (choice, to) = (self.rng.random_range(0..8), Selector::default());
         match (action, DOMAINS.get(choice)) {
             (Action::Allow, Some(domain)) => {
                 Policy { to, to_cidr: Vec::new(), to_domain: vec![(*domain).to_owned()], ..policy }

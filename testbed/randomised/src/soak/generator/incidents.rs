@@ -9,7 +9,7 @@
 //! | Single | `only` | |
 //! | Standby | `primary` | `standby` |
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use weft_testbed::Disk;
 
 use crate::{

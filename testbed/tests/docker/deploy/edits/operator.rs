@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use weft_testbed::{Ran, eventually};
 
 use super::{
@@ -241,7 +241,7 @@ impl Operator {
         let mut options = Vec::new();
         for service in ["api", "web"] {
             let count = self.random.random_range(1..=2);
-            let hosts: Vec<_> = HOSTS.choose_multiple(&mut self.random, count).copied().collect();
+            let hosts: Vec<_> = HOSTS.sample(&mut self.random, count).copied().collect();
             options.push(self.place(service, &hosts));
         }
         options.join(" ")
@@ -257,7 +257,7 @@ impl Operator {
 
     /// Kills, fails or signals a deployment at a random step, if it has that step.
     fn disturb(&mut self, options: &str) -> anyhow::Result<Ran> {
-        let steps: Vec<_> = STEPS.choose_multiple(&mut self.random, 2).copied().collect();
+        let steps: Vec<_> = STEPS.sample(&mut self.random, 2).copied().collect();
         let pattern = format!(r"\({}\)", steps.join(r"\|"));
         let kind = *["fail", "kill", "INT"].choose(&mut self.random).expect("there are faults");
 

@@ -1,6 +1,6 @@
 //! The project of `edited_project.sh`, its edits, and its twin under plain Compose.
 
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 use weft_testbed::eventually;
 
 use super::{

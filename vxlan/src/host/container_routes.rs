@@ -251,7 +251,7 @@ impl KernelTable for KernelRoutes<'_> {
 }
 
 fn route(to: IpNet) -> RouteMessage {
-    let mut route = towards(RouteMessageBuilder::<IpAddr>::new().build(), to, None);
+    let mut route = towards(RouteMessageBuilder::<IpAddr>::new_static().build(), to, None);
     route.attributes.push(RouteAttribute::Table(ALIAS_TABLE));
     route
 }

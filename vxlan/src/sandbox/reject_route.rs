@@ -32,7 +32,7 @@ pub fn add_reject_route(
     kind: Reject,
     metric: Option<u32>,
 ) -> Result<(), NetlinkError> {
-    let mut message = RouteMessageBuilder::<IpAddr>::new().build();
+    let mut message = RouteMessageBuilder::<IpAddr>::new_static().build();
     message.header.kind = match kind {
         Reject::Blackhole => RouteType::BlackHole,
         Reject::Unreachable => RouteType::Unreachable,

@@ -226,7 +226,7 @@ impl Netlink {
     /// IPv6 delivers to `::1` only on a link that has such a route. The kernel still drops packets
     /// that arrive with that destination, so only packets translated by DNAT use the route.
     pub(crate) fn add_loopback_route(&mut self, index: u32) -> Result<(), NetlinkError> {
-        let message = RouteMessageBuilder::<Ipv6Addr>::new()
+        let message = RouteMessageBuilder::<Ipv6Addr>::new_static()
             .destination_prefix(Ipv6Addr::LOCALHOST, 128)
             .output_interface(index)
             .table_id(libc::RT_TABLE_LOCAL.into())
@@ -282,12 +282,7 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 
 /// Builds a static default route in the main table.
 pub(crate) fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
-    let mut message = match gateway {
-        IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(ip).build(),
-        IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(ip).build(),
-    };
-    message.attributes.push(RouteAttribute::Oif(index));
-    message
+    RouteMessageBuilder::<IpAddr>::new_static().gateway(gateway).output_interface(index).build()
 }
 
 /// Sets the destination and the metric of `route`.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, thread,
+    fmt, mem, thread,
     time::{Duration, Instant},
 };
 
@@ -101,6 +101,13 @@ impl Connections {
             Ok((host.id, value))
         });
         Ok(results.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().collect_tree())
+    }
+}
+
+impl Drop for Connections {
+    /// Ends all logins at once, because each takes a round trip to release its lock.
+    fn drop(&mut self) {
+        in_parallel(mem::take(&mut self.0).into_values(), drop);
     }
 }
 

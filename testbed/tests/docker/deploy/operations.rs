@@ -84,6 +84,8 @@ fn exec_keeps_its_streams_and_status() -> anyhow::Result<()> {
     ensure!(length.parse::<u32>()? > 100_000, "only {length} bytes have arrived");
     assert_eq!(length, site.sh(3, &format!("docker {long}"))?);
 
+    // This input never ends. At its end, `script` would type a character that terminals echo.
+    site.sh(1, "mkfifo /run/keyboard")?;
     let choice = "weft: web has 2 replicas; using replica 1 on h1\n";
     for (service, notice) in [("db", ""), ("web", choice)] {
         let ran = site.try_sh(
@@ -94,14 +96,12 @@ fn exec_keeps_its_streams_and_status() -> anyhow::Result<()> {
         assert_eq!(ran.stderr, format!("{notice}error\n"));
 
         let on_terminal = |option| {
-            site.sh(1, &format!("script -qec 'weft compose exec {option} {service} tty' /dev/null"))
+            let command = format!("weft compose exec {option} {service} tty");
+            site.sh(1, &format!("script -qec '{command}' /dev/null <>/run/keyboard"))
         };
         let terminal = on_terminal("")?;
         let last_line = terminal.lines().last().unwrap_or_default();
-        ensure!(
-            last_line.trim_start_matches(['\0', '^', '@']).starts_with("/dev/pts/"),
-            "{terminal:?}"
-        );
+        ensure!(last_line.starts_with("/dev/pts/"), "{terminal:?}");
         ensure!(on_terminal("-T").is_err(), "-T has given {service} a terminal");
     }
 

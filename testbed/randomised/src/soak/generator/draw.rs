@@ -331,7 +331,8 @@ impl Draw<'_> {
             audit: action == Action::Deny && self.chance(10),
         };
         // Some policies become halves of a lockdown by domain.
-        let (choice, to) = (self.rng.random_range(0..8), Selector::default());
+        let choice = self.rng.random_range(0..8);
+        let to = Selector::default();
         match (action, DOMAINS.get(choice)) {
             (Action::Allow, Some(domain)) => {
                 Policy { to, to_cidr: Vec::new(), to_domain: vec![(*domain).to_owned()], ..policy }

@@ -5,11 +5,11 @@ pub mod text;
 use std::{
     collections::{BTreeSet, btree_set},
     fs::File,
-    io::{self, Read},
+    io,
     path::{Component, Path, PathBuf},
 };
 
-use digest_io::IoWrapper;
+use digest_io::{HashReader, IoWrapper};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use weft_terminal::output::join_with_and;
@@ -134,28 +134,7 @@ pub fn text_checksum(text: &str) -> String {
 }
 
 /// Computes the checksum of everything that is read through it.
-pub struct Hashing<R> {
-    inner: R,
-    hasher: Sha256,
-}
-
-impl<R> Hashing<R> {
-    pub fn new(inner: R) -> Self {
-        Self { inner, hasher: Sha256::new() }
-    }
-
-    pub fn checksum(self) -> String {
-        hex::encode(self.hasher.finalize())
-    }
-}
-
-impl<R: Read> Read for Hashing<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.inner.read(buffer)?;
-        self.hasher.update(&buffer[..length]);
-        Ok(length)
-    }
-}
+pub type Hashing<R> = HashReader<Sha256, R>;
 
 #[cfg(test)]
 mod tests {

@@ -208,7 +208,7 @@ fn append(
             let mut content = Hashing::new(file).take(metadata.len());
             archive.append_data(&mut header, path, &mut content)?;
             ensure!(content.limit() == 0, "it has shrunk while it was read");
-            *checksum = content.into_inner().checksum();
+            *checksum = hex::encode(content.into_inner().finalize());
         }
     }
     Ok(())

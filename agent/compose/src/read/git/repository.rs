@@ -89,7 +89,7 @@ impl Repository {
         self.stream(git, b"", &mut |output| {
             let mut content = Hashing::new(output);
             io::copy(&mut content, &mut io::sink())?;
-            checksum = content.checksum();
+            checksum = hex::encode(content.finalize());
             Ok(())
         })?;
         Ok(checksum)

@@ -175,7 +175,7 @@ fn unpack_member(
             let mut content = Hashing::new(&mut *member);
             let mut file = File::create_new(path)?;
             let bytes = io::copy(&mut content, &mut file)?;
-            checksum = Some(content.checksum());
+            checksum = Some(hex::encode(content.finalize()));
             ensure!(bytes == member.size(), "the archive is incomplete");
 
             if number < MAX_SYNCED_MEMBERS {

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Writes an image for `docker load` or `podman load` to FILE, and its SBOM to SBOM. The image holds
-# the static BINARY, this host's `nft` with its libraries, and their licence texts.
+# the static BINARY, this host's `nft` and `getent` with their libraries, and their licence texts.
 set -eu
 [ $# -ge 3 ] || { echo "usage: image.sh BINARY VERSION FILE [SBOM]" >&2; exit 2; }
 binary=$1 version=$2 file=$3 sbom=${4:-}
@@ -14,8 +14,10 @@ esac
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 nft=$(command -v nft)
-"$deploy/rootfs.sh" "$dir/root" "$binary=usr/bin/weft" "$nft=usr/sbin/nft" >"$dir/libraries"
-xargs "$deploy/package/notices.py" "$(uname -m)" "$dir/root/usr/share/doc/weft" "$nft" <"$dir/libraries"
+getent=$(command -v getent)
+"$deploy/rootfs.sh" "$dir/root" "$binary=usr/bin/weft" "$nft=usr/sbin/nft" "$getent=usr/bin/getent" \
+  >"$dir/libraries"
+xargs "$deploy/package/notices.py" "$(uname -m)" "$dir/root/usr/share/doc/weft" "$nft" "$getent" <"$dir/libraries"
 [ -z "$sbom" ] || cp "$dir/root/usr/share/doc/weft/sbom.cdx.json" "$sbom"
 # The same files make the same image.
 tar -C "$dir/root" --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -cf "$dir/layer.tar" .

@@ -10,6 +10,7 @@ use weft_plugins::{Role, cni, netavark};
 fn main() -> ExitCode {
     weft_api::set_commit(weft_commit::commit!());
     process::reset_signals();
+    process::disable_name_service_modules();
     let program = std::env::args_os().next();
     if program.as_deref().is_some_and(|name| name == private_files::WATCHER) {
         return private_files::run_watcher();

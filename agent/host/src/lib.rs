@@ -10,6 +10,7 @@ pub mod sandbox;
 pub mod socket;
 pub mod state_files;
 pub mod underlay_address;
+pub mod accounts;
 pub mod advertise;
 pub mod config;
 pub mod text_file;

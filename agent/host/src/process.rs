@@ -1,8 +1,8 @@
-//! Replaces the process settings that weft inherits from cron, `sudo` or a service manager.
+//! Replaces the process settings that weft inherits from the host, cron, `sudo` or a service manager.
 
 use std::{
     env,
-    ffi::{OsStr, OsString},
+    ffi::{OsStr, OsString, c_char, c_int},
     path::Path,
 };
 
@@ -22,6 +22,24 @@ pub fn reset_signals() {
     let _ = SigSet::empty().thread_set_mask();
     // SAFETY: the default action runs no code in this process.
     let _ = unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) };
+}
+
+/// Keeps a static binary from loading the modules that `/etc/nsswitch.conf` names. They need the
+/// shared C library, and those of systemd crash without it. Host names then come from `/etc/hosts`
+/// and DNS, and a home directory without `HOME` from `/etc/passwd`.
+#[expect(unsafe_code, reason = "the libc crate lacks this function of glibc")]
+pub fn disable_name_service_modules() {
+    unsafe extern "C" {
+        fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
+    }
+
+    if cfg!(all(target_env = "gnu", target_feature = "crt-static")) {
+        for (database, services) in [(c"hosts", c"files dns"), (c"passwd", c"files")] {
+            // Ignore the result, because the call fails only for an invalid argument.
+            // SAFETY: both strings end with a NUL, and live as long as the process.
+            let _ = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
+        }
+    }
 }
 
 /// Sets the umask to 022 and appends the missing system directories to `PATH`. Files that hold

@@ -1,13 +1,15 @@
 //! Binds the Unix sockets of the API and the Docker plugin.
 
 use std::{
+    error::Error,
     fs, io,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{PermissionsExt, chown},
     path::{Path, PathBuf},
 };
 
-use nix::unistd::{Group, chown};
 use tokio::net::{UnixListener, UnixStream};
+
+use crate::accounts::Database;
 
 /// Listens on the Unix socket at `path`, with mode 0660 and owned by `group` if one is given.
 ///
@@ -33,9 +35,12 @@ pub async fn bind(path: &Path, group: Option<&str>) -> Result<UnixListener, Sock
 
     let listener = UnixListener::bind(path).map_err(failed)?;
     if let Some(name) = group {
-        let group = Group::from_name(name).map_err(|e| failed(e.into()))?;
+        let group = Database::Groups.find(name).map_err(|error| SocketError::GroupLookup {
+            name: name.into(),
+            source: error.into(),
+        })?;
         let group = group.ok_or_else(|| SocketError::NoGroup { name: name.into() })?;
-        chown(path, None, Some(group.gid)).map_err(|e| failed(e.into()))?;
+        chown(path, None, Some(group.id)).map_err(failed)?;
     }
     fs::set_permissions(path, fs::Permissions::from_mode(0o660)).map_err(failed)?;
     Ok(listener)
@@ -47,6 +52,8 @@ pub enum SocketError {
     InUse { path: PathBuf },
     #[error("group {name} does not exist; create it, or change socket_group in the configuration")]
     NoGroup { name: String },
+    #[error("cannot look up the group {name}")]
+    GroupLookup { name: String, source: Box<dyn Error + Send + Sync> },
     #[error("cannot listen on {}", path.display())]
     Unusable { path: PathBuf, source: io::Error },
 }

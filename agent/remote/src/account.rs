@@ -7,6 +7,7 @@ use std::{
 };
 
 use nix::unistd::geteuid;
+use weft_host::accounts::{Database, Login};
 
 #[derive(Debug)]
 pub(super) enum Account {
@@ -74,18 +75,9 @@ pub(super) struct User {
 }
 
 impl User {
-    /// Looks up a user with `getent`, because a static binary cannot load the NSS modules for LDAP
-    /// or SSSD.
     fn find(uid: u32) -> Option<Self> {
-        let entry = Account::Own.output("getent", ["passwd", &uid.to_string()])?;
-        let fields: Vec<_> = entry.lines().next()?.split(':').collect();
-        let [name, _, _, gid, _, home, shell] = fields[..] else { return None };
-        Some(Self {
-            uid,
-            gid: gid.parse().ok()?,
-            name: name.into(),
-            home: home.into(),
-            shell: shell.into(),
-        })
+        let entry = Database::Users.find(&uid.to_string()).ok()??;
+        let Login { gid, home, shell } = entry.login?;
+        Some(Self { uid, gid, name: entry.name, home, shell })
     }
 }

@@ -184,6 +184,34 @@ fn agent_runs_from_container_image() -> anyhow::Result<()> {
     docker.container("web", "--network appnet")?;
     docker.container("client", "--network appnet")?;
     docker.ping("client", "web")?;
+    // The agent needs this program for `socket_group`.
+    host.sh("docker exec weft getent --version")?;
+    lab.finish();
+    Ok(())
+}
+
+/// These modules crash a static binary that loads them.
+#[test]
+#[ignore = "needs release packages and a systemd image: run `make test-install`"]
+fn package_works_beside_systemds_name_services() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let machines = machines(&lab)?;
+    let [machine] = &machines[..] else { unreachable!() };
+    machine.sh(
+        "printf 'passwd: files systemd\\ngroup: files systemd\\nhosts: files myhostname dns\\n' \
+             >/etc/nsswitch.conf
+         mkdir -p /etc/userdb
+         echo '{\"groupName\": \"operators\", \"gid\": 4711}' >/etc/userdb/operators.group",
+    )?;
+
+    machine.sh("dpkg -i weft_*.deb; echo 'socket_group = \"operators\"' >>/etc/weft/weft.toml")?;
+    machine.sh("weft up; weft network create app")?;
+    let group = machine.sh("stat -c %g /run/weft/weft.sock")?;
+    let hosts = machine
+        .sh("weft run --network app --name probe --add-host up:host-gateway -- cat /etc/hosts")?;
+
+    ensure!(group == "4711", "the socket's group is {group}");
+    ensure!(hosts.split_whitespace().any(|name| name == "up"), "{hosts}");
     lab.finish();
     Ok(())
 }

@@ -14,17 +14,20 @@ use std::{
 
 use anyhow::Context as _;
 use nix::unistd::{getegid, geteuid};
-use weft_host::container::host_file;
+use weft_host::{
+    accounts::{Database, Entry},
+    container::host_file,
+};
 use weft_model::CollectTree as _;
 
 use super::{
     Account, Operation, docker, lock,
-    step::{Host, Step, successful},
+    step::{Host, Step},
 };
 use crate::{
     protocol::system::{
-        FindAccounts, FindBridgeRule, InspectHost, Inspection, Lock, LockResult, NO_SUCH_ACCOUNT,
-        Namesakes, Ping, StoreForeground, StoredForeground, System, User,
+        FindAccounts, FindBridgeRule, InspectHost, Inspection, Lock, LockResult, Namesakes, Ping,
+        StoreForeground, StoredForeground, System, User,
     },
     tree::Owner,
 };
@@ -79,8 +82,8 @@ impl Operation for FindAccounts {
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Namesakes> {
         Ok(Namesakes {
-            users: find_ids(step.host, "passwd", self.users)?,
-            groups: find_ids(step.host, "group", self.groups)?,
+            users: find_ids(step.host, Database::Users, self.users)?,
+            groups: find_ids(step.host, Database::Groups, self.groups)?,
         })
     }
 }
@@ -129,7 +132,7 @@ fn inspect_system(host: &Host) -> anyhow::Result<System> {
             scope.spawn(|| text(host.docker().args(["version", "--format", "{{.Server.Arch}}"])));
 
         let login = Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() };
-        let login_name = match find_entry(host, "passwd", &login.uid.to_string())? {
+        let login_name = match find_entry(host, Database::Users, &login.uid.to_string())? {
             Some(entry) => entry.name,
             None => login.uid.to_string(),
         };
@@ -162,39 +165,14 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
 }
 
-/// A user or a group. It comes from `getent`, because a static binary cannot load the modules for
-/// LDAP or SSSD.
-struct Entry {
-    name: String,
-    id: u32,
-    /// Empty for a group.
-    home: String,
-}
-
-impl Entry {
-    fn parse(line: &str) -> Option<Self> {
-        let fields: Vec<_> = line.trim_end().split(':').collect();
-        Some(Self {
-            name: fields[0].into(),
-            id: fields.get(2)?.parse().ok()?,
-            home: fields.get(5).copied().unwrap_or_default().into(),
-        })
-    }
-}
-
-fn find_entry(host: &Host, database: &str, key: &str) -> anyhow::Result<Option<Entry>> {
-    let output = host.output(Command::new("getent").args([database, key]))?;
-    if output.status.code() == Some(NO_SUCH_ACCOUNT) {
-        return Ok(None);
-    }
-
-    let line = String::from_utf8_lossy(&successful(output)?).into_owned();
-    Entry::parse(&line).map(Some).with_context(|| format!("cannot parse the account {key}"))
+fn find_entry(host: &Host, database: Database, key: &str) -> anyhow::Result<Option<Entry>> {
+    let output = host.output(&mut database.query(key))?;
+    Entry::from_output(&output).with_context(|| format!("cannot look up the account {key}"))
 }
 
 fn find_ids(
     host: &Host,
-    database: &str,
+    database: Database,
     names: BTreeSet<String>,
 ) -> anyhow::Result<BTreeMap<String, u32>> {
     let mut ids = BTreeMap::new();
@@ -210,10 +188,12 @@ fn find_ids(
 /// in `/home` counts as one too.
 fn users(host: &Host) -> anyhow::Result<Vec<User>> {
     let mut users = Vec::new();
-    let listing = host.run(Command::new("getent").arg("passwd"))?;
+    let listing = host.run(&mut Database::Users.listing())?;
     for entry in String::from_utf8_lossy(&listing).lines().filter_map(Entry::parse) {
-        if entry.id == 0 || ORDINARY_USERS.contains(&entry.id) {
-            users.push(User { name: entry.name, home: entry.home });
+        if let Some(login) = entry.login
+            && (entry.id == 0 || ORDINARY_USERS.contains(&entry.id))
+        {
+            users.push(User { name: entry.name, home: login.home });
         }
     }
 

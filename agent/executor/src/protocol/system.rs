@@ -12,9 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::docker::{Bridge, Containers, Volume};
 use crate::tree::Owner;
 
-/// The exit code of `getent` for an account that does not exist.
-pub const NO_SUCH_ACCOUNT: i32 = 2;
-
 /// Takes the host's deployment lock, which lasts until the login ends.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Lock {

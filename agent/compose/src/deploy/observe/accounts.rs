@@ -1,16 +1,10 @@
 //! Finds the accounts on another host that have the names of the files' owners.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    process::Command,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
-use weft_executor::{
-    Connection,
-    protocol::system::{FindAccounts, NO_SUCH_ACCOUNT},
-    tree::Tree,
-};
+use weft_executor::{Connection, protocol::system::FindAccounts, tree::Tree};
+use weft_host::accounts::Database;
 use weft_model::CollectTree as _;
 
 use crate::deploy::facts::{files::Namesakes, host::Host};
@@ -25,8 +19,10 @@ pub(super) fn namesakes(
         return Ok(Namesakes::default());
     }
 
-    let users = local_names("passwd", tree.values().map(|entry| entry.owner.uid).collect_tree())?;
-    let groups = local_names("group", tree.values().map(|entry| entry.owner.gid).collect_tree())?;
+    let users =
+        local_names(Database::Users, tree.values().map(|entry| entry.owner.uid).collect_tree())?;
+    let groups =
+        local_names(Database::Groups, tree.values().map(|entry| entry.owner.gid).collect_tree())?;
     if users.is_empty() && groups.is_empty() {
         return Ok(Namesakes::default());
     }
@@ -38,23 +34,14 @@ pub(super) fn namesakes(
     Ok(Namesakes { users: by_name(users, &remote.users), groups: by_name(groups, &remote.groups) })
 }
 
-/// Returns the names that this host's `getent` database has for `ids`, apart from root's.
-fn local_names(database: &str, ids: BTreeSet<u32>) -> anyhow::Result<BTreeMap<u32, String>> {
+/// Returns the names that this host has for `ids`, apart from root's.
+fn local_names(database: Database, ids: BTreeSet<u32>) -> anyhow::Result<BTreeMap<u32, String>> {
     let mut names = BTreeMap::new();
     for id in ids.into_iter().filter(|id| *id != 0) {
-        let output = Command::new("getent")
-            .args([database, &id.to_string()])
-            .output()
-            .context("cannot run getent")?;
-        if output.status.code() == Some(NO_SUCH_ACCOUNT) {
-            continue;
+        let entry = database.find(&id.to_string());
+        if let Some(entry) = entry.with_context(|| format!("cannot look up the account {id}"))? {
+            names.insert(id, entry.name);
         }
-
-        let entry = String::from_utf8_lossy(&output.stdout);
-        let (name, _) = entry
-            .split_once(':')
-            .with_context(|| format!("cannot read `getent {database} {id}`: {}", output.status))?;
-        names.insert(id, name.into());
     }
     Ok(names)
 }

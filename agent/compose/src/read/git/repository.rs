@@ -14,8 +14,9 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
-use nix::unistd::{User, geteuid};
+use nix::unistd::geteuid;
 use weft_executor::tree::{Owner, if_present};
+use weft_host::accounts::Database;
 use weft_shell::command;
 
 use crate::read::paths::{Hashing, Paths, dotted};
@@ -27,6 +28,8 @@ pub(super) struct Repository {
     /// The directory that has `.git`.
     top: PathBuf,
     owner: Owner,
+    /// The home directory of the owner, if it has an account.
+    owner_home: Option<String>,
 }
 
 /// An entry of Git's index.
@@ -48,7 +51,17 @@ impl Repository {
                 .with_context(|| format!("cannot read {}", marker.display()))?;
             if let Some(metadata) = metadata {
                 let owner = Owner { uid: metadata.uid(), gid: metadata.gid() };
-                return Ok(Some(Self { directory: directory.into(), top: top.into(), owner }));
+                let account = Database::Users
+                    .find(&owner.uid.to_string())
+                    .with_context(|| format!("cannot look up the owner of {}", marker.display()))?;
+                let owner_home = account.and_then(|account| Some(account.login?.home));
+
+                return Ok(Some(Self {
+                    directory: directory.into(),
+                    top: top.into(),
+                    owner,
+                    owner_home,
+                }));
             }
         }
         Ok(None)
@@ -190,8 +203,7 @@ impl Repository {
         // A repository's configuration can start programs, so root runs Git as its owner. That also
         // applies the owner's global ignore rules. Git checks no owner of a repository that is named.
         if geteuid().is_root() {
-            let account = User::from_uid(self.owner.uid.into()).ok().flatten();
-            git.env("HOME", account.map_or_else(|| "/nonexistent".into(), |account| account.dir));
+            git.env("HOME", self.owner_home.as_deref().unwrap_or("/nonexistent"));
             git.env("GIT_DIR", self.top.join(".git")).env("GIT_WORK_TREE", &self.top);
             git.uid(self.owner.uid).gid(self.owner.gid);
         }

@@ -88,18 +88,12 @@ dist.builds-commit = yes
 RELEASE_SUITES += test-install
 test-install.reads = $(call tests,operator) deploy/build-static.sh README.md CHANGELOG.md $(TUTORIAL) docs/guides/installation.md
 test-install.builds-commit = yes
-# Succeeds if `cargo install` has built the last commit.
-IS_INSTALLED = target/installed/bin/weft version 2>/dev/null | grep -F "($$(git rev-parse HEAD | cut -c 1-7)"
-test-install: deps engine-deps lab-build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
+test-install: deps engine-deps lab-build ## Test the release packages of the last commit on fresh systemd hosts
 	@deploy/deps.sh packages cross
 	WEFT_ALSO_FOR= deploy/dist.sh target/test-packages
-	@# Install each commit once. Cargo would reuse the crates that it built from an earlier one.
-	$(IS_INSTALLED) || { rm -rf target/release/build/weft* && \
-		$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target; }
-	$(IS_INSTALLED)
 	testbed/programs/systemd-tree target/systemd
-	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_INSTALLED=$(CURDIR)/target/installed \
-	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd $(SUITE) 'ignored($@)' $(IN_PARALLEL)
+	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd \
+	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 # Every night.
 
@@ -216,6 +210,21 @@ test-benchmarks.reads = $(LAB) testbed/bench/src/*
 test-benchmarks: deps engine-deps web-deps name-deps bench-deps current-programs bench-build ## Start every benchmark briefly, without judging its results
 	$(CARGO) build --release -p weft-vxlan --example services
 	WEFT_PROGRAMS=$(PROGRAMS) testbed/bench/start-benchmarks target/release
+
+NIGHTLY_SUITES += test-cargo-install
+test-cargo-install.reads = $(call tests,operator) README.md $(TUTORIAL) docs/guides/installation.md
+test-cargo-install.builds-commit = yes
+# Succeeds if `cargo install` has built the last commit.
+IS_INSTALLED = target/installed/bin/weft version 2>/dev/null | grep -F "($$(git rev-parse HEAD | cut -c 1-7)"
+test-cargo-install: deps lab-build ## Test cargo install of the last commit on fresh systemd hosts
+	@deploy/deps.sh packages
+	@# Install each commit once. Cargo would reuse the crates that it built from an earlier one.
+	$(IS_INSTALLED) || { rm -rf target/release/build/weft* && \
+		$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target; }
+	$(IS_INSTALLED)
+	testbed/programs/systemd-tree target/systemd
+	WEFT_INSTALLED=$(CURDIR)/target/installed WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd \
+	$(SUITE) 'ignored($@)'
 
 NIGHTLY_SUITES += test-reproducible
 test-reproducible.reads = deploy/build-static.sh

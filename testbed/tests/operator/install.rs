@@ -1,5 +1,5 @@
 //! Installs the release packages and the result of `cargo install` on fresh systemd hosts. Run
-//! with `make test-install`.
+//! with `make test-install` and `make test-cargo-install`.
 
 use std::{
     env, fs,
@@ -14,7 +14,7 @@ use weft_testbed::{Block, Docker, Engine as _, Lab, Machine, eventually, in_netw
 
 fn path(variable: &str) -> anyhow::Result<PathBuf> {
     let path = env::var_os(variable)
-        .with_context(|| format!("{variable} is not set: run `make test-install`"))?;
+        .with_context(|| format!("{variable} is not set: run this test's `make` target"))?;
     Ok(path.into())
 }
 
@@ -53,7 +53,7 @@ fn package_runs_the_tutorials_first_steps() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs the result of `cargo install` and a systemd image: run `make test-install`"]
+#[ignore = "needs the result of `cargo install` and a systemd image: run `make test-cargo-install`"]
 fn cargo_install_runs_the_tutorials_first_steps() -> anyhow::Result<()> {
     first_steps(&path("WEFT_INSTALLED")?, "bin/weft install")
 }

@@ -91,7 +91,7 @@ class Runs(Scratch):
 
     def test_uncommitted_change_cannot_pass_targets_that_build_the_commit(self):
         self.write("agent/src/main.rs", "changed")
-        for options, names in [([], ["dist", "test-install"]), (["--nightly"], ["test-reproducible"])]:
+        for options, names in [([], ["dist", "test-install"]), (["--nightly"], ["test-cargo-install", "test-reproducible"])]:
             status, table = self.check(*options)
             self.assertEqual(status, 1)
             self.assertEqual(re.findall(r"(\S+) +not run\n(?!$)", table), names)

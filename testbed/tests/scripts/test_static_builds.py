@@ -6,10 +6,7 @@ from scratch import Scratch
 
 # Like Cargo, it builds again after a change to the source, the commit, the flags or the date.
 CARGO = """#!/bin/bash
-case $1 in
-  --version) echo cargo 1.100.0 ;;
-  install) install -D stand-ins/weft target/installed/bin/weft ;;
-esac
+[ "$1" != --version ] || echo cargo 1.100.0
 [[ $* =~ --profile\\ dist\\ --target\\ (.*)\\ --target-dir\\ (.*)\\ -p ]] || exit 0
 out=${BASH_REMATCH[2]}/${BASH_REMATCH[1]}/dist
 inputs="$(stat -c %y agent/src/main.rs) $(git rev-parse HEAD) $CARGO_ENCODED_RUSTFLAGS $SOURCE_DATE_EPOCH"
@@ -32,7 +29,6 @@ class StaticBuilds(Scratch):
         self.write("deploy/package/notices.py", '#!/bin/sh\nmkdir -p "$2"; cd "$2"; touch licences.txt sbom.cdx.json')
         self.write("stand-ins/cargo", CARGO)
         self.write("stand-ins/rustc", "#!/bin/sh\necho /")
-        self.write("stand-ins/weft", '#!/bin/sh\necho "($(git rev-parse HEAD))"')
         for machine in (platform.machine(), "aarch64"):
             self.write(f"stand-ins/{machine}-linux-gnu-objcopy", '#!/bin/sh\ncp "$3" "$4"')
         self.environment |= {"PATH": f"{self.root}/stand-ins:/usr/bin:/bin", "BUILDS": f"{self.root}/target/builds"}

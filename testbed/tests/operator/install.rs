@@ -205,13 +205,13 @@ fn package_works_beside_systemds_name_services() -> anyhow::Result<()> {
     )?;
 
     machine.sh("dpkg -i weft_*.deb; echo 'socket_group = \"operators\"' >>/etc/weft/weft.toml")?;
-    machine.sh("weft up; weft network create app")?;
+    machine.sh("weft up")?;
     let group = machine.sh("stat -c %g /run/weft/weft.sock")?;
-    let hosts = machine
-        .sh("weft run --network app --name probe --add-host up:host-gateway -- cat /etc/hosts")?;
-
     ensure!(group == "4711", "the socket's group is {group}");
-    ensure!(hosts.split_whitespace().any(|name| name == "up"), "{hosts}");
+
+    // The agent resolves this name, for which myhostname has an answer.
+    let trace = machine.exec(&["weft", "trace", "h1", "probe.localhost"])?;
+    ensure!(trace.stdout.contains("probe.localhost is no host, container or service"), "{trace}");
     lab.finish();
     Ok(())
 }

@@ -9,7 +9,7 @@ use super::site::{IDLE, Site};
 /// Compares the outage of a move with `tar | ssh`. A second run of that is the control.
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-#[expect(clippy::print_stdout, reason = "the manual states the times that this test prints")]
+#[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 fn outage_of_a_move() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     let link = Link::default().delay(Duration::from_millis(20));

@@ -1,15 +1,18 @@
 //! VXLAN packets that bypass the host's IP stack.
 
-use std::net::UdpSocket;
+use std::{net::UdpSocket, thread, time::Duration};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use weft_vxlan::{Namespace, TokenBucket, limit_port};
 
 use super::{Route, on_fast_site, packets};
-use crate::services::{
-    pair::{endpoint, eventually, ips, net, run},
-    site::Site,
-    traffic::{Failed, TIMEOUT, TcpClient, UdpClient},
+use crate::{
+    capture::Capture,
+    services::{
+        pair::{endpoint, eventually, ips, net, run},
+        site::Site,
+        traffic::{Failed, TIMEOUT, TcpClient, UdpClient},
+    },
 };
 
 const EXCHANGES: u64 = 300;
@@ -209,17 +212,13 @@ fn replies_to_an_ingress_host_take_the_shortcut() {
 #[test]
 fn datagrams_stay_in_order() {
     on_fast_site(async |site| {
-        let bind = |n| site.sandboxes[&n].run(|| Ok::<_, Failed>(UdpSocket::bind("0.0.0.0:90")?));
-        let [client, server] = [1, 2].map(|n| bind(n).unwrap());
-        server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let [client, server] = datagram_sockets(&site);
         // The segments of each send then arrive as one batch.
         run(&site.sandboxes[&1], "ethtool -K eth0 tx-udp-segmentation off");
-        // Resolve the address first.
-        TcpClient::start(&site.sandboxes[&1], (ips(2)[0], 80)).unwrap();
         for size in [100u16, 100, 1200, 300].repeat(50) {
             setsockopt(&client, sockopt::UdpGsoSegment, &size.into()).unwrap();
             let batch: Vec<_> = (0..40u8).flat_map(|n| vec![n; usize::from(size)]).collect();
-            client.send_to(&batch, (ips(2)[0], 90)).unwrap();
+            client.send(&batch).unwrap();
             let first_byte = |_| {
                 let mut first = [0];
                 server.recv(&mut first).map(|_| first[0]).unwrap()
@@ -227,6 +226,41 @@ fn datagrams_stay_in_order() {
             assert_eq!((0..40).map(first_byte).collect::<Vec<_>>(), (0..40).collect::<Vec<_>>());
         }
     });
+}
+
+/// On a busy host, an earlier datagram can wait in the queue for any length of time.
+#[test]
+fn datagram_after_a_pause_does_not_skip_the_queue_of_its_port() {
+    on_fast_site(async |site| {
+        let [client, server] = datagram_sockets(&site);
+        let datagrams: Vec<_> = (0..100).map(|n| format!("datagram number {n:02}")).collect();
+
+        let capture = Capture::on(&site.hosts[&2].network_namespace());
+        for datagram in &datagrams {
+            client.send(datagram.as_bytes()).unwrap();
+            server.recv(&mut [0]).unwrap();
+            thread::sleep(Duration::from_millis(5));
+        }
+        let frames = capture.frames();
+
+        // In the fast path, the capture sees a datagram as it enters the namespace and on the port.
+        // The slow path adds the bridge and the VXLAN device.
+        let sightings = |datagram: &String| {
+            frames.iter().filter(|frame| frame.ends_with(datagram.as_bytes())).count()
+        };
+        assert_eq!(datagrams.iter().map(sightings).min(), Some(2));
+    });
+}
+
+/// Returns a socket in container 1 that sends to container 2, and the socket that receives there.
+fn datagram_sockets(site: &Site) -> [UdpSocket; 2] {
+    let bind = |n| site.sandboxes[&n].run(|| Ok::<_, Failed>(UdpSocket::bind("0.0.0.0:90")?));
+    let [client, server] = [1, 2].map(|n| bind(n).unwrap());
+    client.connect((ips(2)[0], 90)).unwrap();
+    server.set_read_timeout(Some(TIMEOUT)).unwrap();
+    // Resolve the address first.
+    TcpClient::start(&site.sandboxes[&1], (ips(2)[0], 80)).unwrap();
+    [client, server]
 }
 
 #[test]

@@ -36,8 +36,8 @@ pub(crate) struct KernelOps {
     /// Operations that start once the endpoint's state change is on disk.
     due: BTreeMap<EndpointId, Operation>,
     in_flight: BTreeSet<EndpointId>,
-    /// Attached endpoints whose port has disappeared, with the uptime of the next reconnect
-    /// attempt.
+    /// Endpoints whose port has disappeared, with the uptime of the next reconnect attempt. An
+    /// endpoint stays here during its detach, so that it is not published again.
     lost: BTreeMap<EndpointId, Duration>,
     /// Endpoints whose port disappeared while an operation on it was running.
     gone_in_flight: BTreeSet<EndpointId>,
@@ -96,6 +96,10 @@ impl KernelOps {
         self.lost.contains_key(&endpoint)
     }
 
+    pub(super) fn forget_loss(&mut self, endpoint: EndpointId) {
+        self.lost.remove(&endpoint);
+    }
+
     pub(super) fn lost(&self) -> impl Iterator<Item = EndpointId> {
         self.lost.keys().copied()
     }
@@ -134,11 +138,9 @@ impl Controller {
     /// unless a kernel operation on it is still running.
     pub(super) fn port_gone(&mut self, id: EndpointId) {
         self.drop_orphan(id);
-        let local = self.state().endpoints.get(id);
-        let is_attached = local.is_some_and(|local| local.state == EndpointState::Attached);
         if self.kernel_ops.is_in_flight(id) {
             self.kernel_ops.gone_in_flight.insert(id);
-        } else if is_attached && !self.kernel_ops.is_lost(id) {
+        } else if self.state().endpoints.is_attached(id) && !self.kernel_ops.is_lost(id) {
             self.mark_lost(id);
         }
     }
@@ -161,7 +163,7 @@ impl Controller {
     /// Reconnects a lost endpoint if its sandbox `exists`, and otherwise detaches it.
     fn finish_sandbox(&mut self, id: EndpointId, exists: bool) {
         self.record_sandbox_check(id, exists);
-        if self.state().endpoints.get(id).is_none() || !self.kernel_ops.is_lost(id) {
+        if !self.state().endpoints.is_attached(id) || !self.kernel_ops.is_lost(id) {
             return;
         }
 
@@ -214,7 +216,6 @@ impl Controller {
 
         self.local_mut(id).state = EndpointState::Detaching;
         self.remember_addresses(id);
-        self.kernel_ops.lost.remove(&id);
         self.kernel_ops.reconnect_errors.remove(&id);
         self.kernel_ops.due.insert(id, Operation::Detach);
         self.refuse_attach(
@@ -408,6 +409,7 @@ impl Controller {
         {
             let endpoint = &local.endpoint;
             tracing::info!(name, network, endpoint = %id, "endpoint detached");
+            self.kernel_ops.lost.remove(&id);
             self.release(Some(endpoint.network), id);
         }
         if let Err(refusal) = &outcome {

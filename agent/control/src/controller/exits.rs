@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use weft_model::EndpointId;
 
 use super::Controller;
-use crate::state::{EndpointState, LocalState};
 
 /// The endpoints that are being detached, but are still attached according to the state on disk.
 #[derive(Debug, Default)]
@@ -24,6 +23,8 @@ pub(super) struct Exits {
 impl Controller {
     /// Detaches an endpoint whose container has exited.
     pub(super) fn record_exit(&mut self, endpoint: EndpointId) {
+        // From now on, `ended` and `announced` decide how the endpoint is published.
+        self.kernel_ops.forget_loss(endpoint);
         self.exits.ended.insert(endpoint);
         self.begin_detach(endpoint);
     }
@@ -32,14 +33,16 @@ impl Controller {
     /// endpoints whose detach is not stored yet as draining.
     pub(super) fn follow_exits(&mut self) {
         let durable = self.store.durable().share();
-        self.exits.ended.retain(|id| is_attached(&durable, *id));
+        self.exits.ended.retain(|id| durable.endpoints.is_attached(*id));
         for id in self.exits.ended.clone() {
             self.begin_detach(id);
         }
 
         // An endpoint is leaving if it is still attached on disk, but no longer in memory.
         let working = self.store.state();
-        let is_leaving = |id: &EndpointId| is_attached(&durable, *id) && !is_attached(working, *id);
+        let is_leaving = |id: &EndpointId| {
+            durable.endpoints.is_attached(*id) && !working.endpoints.is_attached(*id)
+        };
         self.exits.announced.retain(is_leaving);
         if self.store.is_lagging(self.now.uptime) {
             self.exits.announced.extend(durable.endpoints.by_id.keys().copied().filter(is_leaving));
@@ -51,8 +54,4 @@ impl Controller {
         let unannounced = self.exits.ended.difference(&self.exits.announced).copied();
         self.kernel_ops.lost().chain(unannounced)
     }
-}
-
-fn is_attached(state: &LocalState, endpoint: EndpointId) -> bool {
-    state.endpoints.get(endpoint).is_some_and(|local| local.state == EndpointState::Attached)
 }

@@ -149,6 +149,10 @@ impl Endpoints {
         self.by_id.get(&id)
     }
 
+    pub(crate) fn is_attached(&self, id: EndpointId) -> bool {
+        self.get(id).is_some_and(|local| local.state == EndpointState::Attached)
+    }
+
     /// Returns the local endpoints of `network`, in any state.
     pub fn of(&self, network: NetworkId) -> impl Iterator<Item = &LocalEndpoint> {
         self.by_id.values().filter(move |local| local.endpoint.network == network)

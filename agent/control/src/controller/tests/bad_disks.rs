@@ -28,6 +28,21 @@ fn check_results_take_effect_and_are_stored_later() {
 }
 
 #[test]
+fn endpoint_without_a_port_is_not_published_again_by_its_detach() {
+    for mut site in [Site::with_full_disk(), Site::with_hanging_disk()] {
+        // The check of its sandbox has not ended.
+        let effects = site.lab.node.step(site.lab.node.now, Event::PortGone(site.web));
+        for effect in effects.into_iter().filter(|effect| !matches!(effect, Effect::Kernel(_))) {
+            site.lab.carry_out(effect);
+        }
+
+        site.lab.detach("web");
+
+        assert_eq!(site.lab.as_member().endpoints.values().flatten().count(), 0);
+    }
+}
+
+#[test]
 fn pause_and_stop_signal_take_effect() {
     for mut site in [Site::with_full_disk(), Site::with_hanging_disk()] {
         site.request(Request::Mark(site.web, Mark::Paused(true)));

@@ -80,6 +80,9 @@ pub struct Member {
     /// The draining endpoints, on any node, to which this member no longer sends new connections.
     pub drained: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
     pub policies: BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>>,
+    /// Whether a write has arrived ahead of an earlier one. Until the earlier one follows, any
+    /// record may be older than the others, or one that the member has deleted.
+    pub is_missing_writes: bool,
     /// The number of records with unrecognised keys, typically written by a newer version.
     pub unknown_keys: usize,
     /// The number of records whose values failed to decode.
@@ -145,6 +148,7 @@ impl Member {
             listings: BTreeMap::new(),
             drained: BTreeMap::new(),
             policies: BTreeMap::new(),
+            is_missing_writes: false,
             unknown_keys: 0,
             undecodable: 0,
         };

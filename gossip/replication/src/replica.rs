@@ -31,7 +31,7 @@ pub(crate) struct Replica {
 /// Result of applying received values to the replica.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct ApplyResult {
-    /// Whether the node's records changed.
+    /// Whether the node's records changed, or became complete or incomplete.
     pub(crate) changed: bool,
     /// Number of values rejected because of a missing or invalid signature. Values that cannot be
     /// verified yet are not counted.
@@ -174,6 +174,11 @@ impl Replica {
 
     pub(crate) fn records(&self, node: NodeId) -> impl Iterator<Item = (Key, &Record)> {
         self.nodes.get(&node).into_iter().flat_map(NodeRecords::records)
+    }
+
+    /// Returns whether the newest write of `node` shows that an earlier one has not arrived.
+    pub(crate) fn is_missing_writes(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(NodeRecords::is_missing_writes)
     }
 
     /// Returns the number of unknown keys and the number of undecodable values of `node`.

@@ -43,5 +43,10 @@ fn shares<'a>(counters: &'a mut Counters, member: &Member) -> [(&'a mut u64, u64
 
 pub(crate) fn assemble(id: NodeId, is_alive: bool, replica: &Replica) -> Member {
     let (unknown_keys, undecodable) = replica.unreadable(id);
-    Member { unknown_keys, undecodable, ..Member::with_records(id, is_alive, replica.records(id)) }
+    Member {
+        is_missing_writes: replica.is_missing_writes(id),
+        unknown_keys,
+        undecodable,
+        ..Member::with_records(id, is_alive, replica.records(id))
+    }
 }

@@ -7,6 +7,7 @@
 
 pub(super) mod probation;
 mod returning_hosts;
+mod ack_watch;
 
 use std::collections::BTreeMap;
 

@@ -51,6 +51,8 @@ pub(super) struct NodeRecords {
     key: Option<[u8; 32]>,
     /// Header of the newest write.
     newest: Header,
+    /// Whether the records were incomplete after the last value arrived.
+    is_missing_writes: bool,
     refetch: RefetchState,
     usage: Usage,
     /// The quota that the node has exceeded, and the number of writes rejected since.
@@ -109,6 +111,7 @@ impl NodeRecords {
             address: None,
             key: None,
             newest: Header::default(),
+            is_missing_writes: false,
             refetch: RefetchState::default(),
             usage: Usage::default(),
             over: None,
@@ -135,7 +138,7 @@ impl NodeRecords {
         if incarnation_of(ver) == self.number && version_of(ver) == self.version + 1 {
             self.version += 1;
         }
-        ApplyResult { changed: changed | self.drop_missing(), forged: 0 }
+        ApplyResult { changed: changed | self.check_total(), forged: 0 }
     }
 
     /// Applies an anti-entropy delta. A delta that starts after the known version is ignored,
@@ -152,7 +155,7 @@ impl NodeRecords {
 
         let mut applied = self.apply_values(delta.values, signer, now);
         self.delta_address.get_or_insert(delta.incarnation.address);
-        applied.changed |= self.drop_missing();
+        applied.changed |= self.check_total();
         applied
     }
 
@@ -329,15 +332,23 @@ impl NodeRecords {
         true
     }
 
-    /// Drops unconfirmed entries once the confirmed entries match the writer's total. Returns
-    /// whether any entry was dropped.
-    fn drop_missing(&mut self) -> bool {
-        if !self.is_complete() {
-            return false;
+    /// Notes whether the confirmed entries match the writer's total, and drops the unconfirmed ones
+    /// if they do. Returns whether that result or the entries have changed.
+    fn check_total(&mut self) -> bool {
+        let was_missing_writes = self.is_missing_writes;
+        self.is_missing_writes = !self.is_complete();
+        if self.is_missing_writes {
+            return !was_missing_writes;
         }
+
         self.over = None;
-        self.entries.values().any(|entry| entry.version == 0)
-            && self.retain(|_, entry| entry.version > 0)
+        let has_dropped = self.entries.values().any(|entry| entry.version == 0)
+            && self.retain(|_, entry| entry.version > 0);
+        has_dropped || was_missing_writes
+    }
+
+    pub(super) fn is_missing_writes(&self) -> bool {
+        self.is_missing_writes
     }
 
     /// Returns whether the confirmed live entries add up to the total in the writer's newest write.

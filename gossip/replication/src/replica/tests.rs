@@ -107,6 +107,31 @@ fn records_stay_while_a_restarted_writer_is_partly_received() {
 }
 
 #[test]
+fn write_that_overtakes_earlier_ones_shows_that_they_are_missing() {
+    let record = || Record::Want(WantRecord::default().into());
+    let run = |generation| {
+        OwnRecords::new(generation, 7, Arc::new(Unsigned), [(want(1), record())].into()).0
+    };
+    let mut replica = Replica::new(node(0), Arc::new(Unsigned));
+    let mut receive = |writes: &[Written]| {
+        let results: Vec<_> = writes.iter().map(|written| keep(&mut replica, written)).collect();
+        assert!(results.last().unwrap().changed);
+        replica.is_missing_writes(node(1))
+    };
+    assert!(!receive(&run(1).all()));
+
+    // The records of the second run equal those of the first.
+    let mut restarted = run(2);
+    let first_writes = restarted.all();
+    assert!(receive(&restarted.write(vec![(want(2), Some(record()))]).written));
+    assert!(!receive(&first_writes));
+
+    let deletion = restarted.write(vec![(want(1), None)]).written;
+    assert!(receive(&restarted.write(vec![(want(3), Some(record()))]).written));
+    assert!(!receive(&deletion));
+}
+
+#[test]
 fn forgotten_node_returns_only_after_recall() {
     let mut replica = replica_with_certificates();
     let key = want(1).to_string();

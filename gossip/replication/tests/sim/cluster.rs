@@ -382,6 +382,7 @@ fn expected_member(n: u16, records: &BTreeMap<Key, Record>) -> Member {
         listings: BTreeMap::new(),
         drained: BTreeMap::new(),
         policies: BTreeMap::new(),
+        is_missing_writes: false,
         unknown_keys: 0,
         undecodable: 0,
     };

@@ -139,7 +139,7 @@ fn only_a_plain_standby_succeeds_behind_a_stopped_agent() {
         }
         site.start_replica();
         let listing = Record::Listings(Listing::default().split(site.replica.id).unwrap());
-        site.lab.others.stopped = Arc::new([node_id(2)].into());
+        site.stop_agent_of_h2();
         site.publish_on_h2(Key::Listings(site.app.id, Bucket::FIRST), &listing);
 
         site.drain();
@@ -173,12 +173,70 @@ fn returning_host_confirms_its_replica_with_an_ack() {
 }
 
 #[test]
+fn ack_counts_only_after_the_writes_that_it_has_overtaken() {
+    let returning: fn() -> Site = || Site::after_outage_of_h2("standby");
+    let ready_at_the_drain: fn() -> Site = || {
+        let mut site = Site::new("none");
+        site.start_replica();
+        site.drain();
+        site
+    };
+
+    for start in [returning, ready_at_the_drain] {
+        for is_replica_gone in [true, false] {
+            let mut site = start();
+            site.change_h2(|h2| h2.is_missing_writes = true);
+            site.publish_on_h2(Key::Drained(site.app.id), &Record::Drained([site.web].into()));
+            assert!(!site.is_withdrawn());
+
+            site.change_h2(|h2| {
+                h2.is_missing_writes = false;
+                if is_replica_gone {
+                    h2.endpoints.clear();
+                }
+            });
+            assert_eq!(site.keeps_serving(), is_replica_gone);
+            assert_eq!(site.is_withdrawn(), !is_replica_gone);
+        }
+    }
+}
+
+#[test]
 fn returning_host_needs_no_ack_after_30_seconds() {
     let mut site = Site::after_outage_of_h2("standby");
 
     site.lab.tick_after(29);
     assert!(!site.is_withdrawn());
     site.lab.tick_after(1);
+    assert!(site.is_withdrawn());
+}
+
+#[test]
+fn returning_host_with_doubtful_records_does_not_time_out() {
+    let agent_stops_again: fn(&mut Site) = Site::stop_agent_of_h2;
+    let writes_are_missing: fn(&mut Site) = |site| site.change_h2(|h2| h2.is_missing_writes = true);
+
+    for cast_doubt in [agent_stops_again, writes_are_missing] {
+        let mut site = Site::after_outage_of_h2("standby");
+
+        cast_doubt(&mut site);
+        site.lab.tick_after(60);
+
+        assert!(!site.is_withdrawn());
+    }
+}
+
+#[test]
+fn host_that_returns_without_its_agent_needs_no_ack_after_30_seconds() {
+    let mut site = Site::new("standby");
+    site.start_replica();
+    site.change_h2(|h2| h2.liveness = Liveness::Suspect);
+    site.drain();
+
+    site.stop_agent_of_h2();
+    site.change_h2(|h2| h2.liveness = Liveness::Alive);
+    site.lab.tick_after(30);
+
     assert!(site.is_withdrawn());
 }
 
@@ -280,6 +338,11 @@ impl Site {
         let record = Record::Endpoints(vec![Arc::new(self.replica.clone())]);
         self.publish_on_h2(Key::Endpoints(self.app.id, Bucket::FIRST), &record);
         assert_eq!(self.lab.node.snapshot().cluster.endpoints(self.app.id).count(), 2);
+    }
+
+    fn stop_agent_of_h2(&mut self) {
+        self.lab.others.stopped = Arc::new([node_id(2)].into());
+        self.lab.publish(Vec::new());
     }
 
     fn publish_on_h2(&mut self, key: Key, record: &Record) {

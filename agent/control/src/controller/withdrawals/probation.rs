@@ -19,7 +19,7 @@ use std::{
 
 use weft_model::{CollectTree as _, EndpointId, Label, Member, NetworkId, NodeId, Prefer};
 
-use super::returning_hosts::{ReturningHosts, has_new_ack};
+use super::{ack_watch::AckWatch, returning_hosts::ReturningHosts};
 use crate::cluster::{Backend, Cluster, Tier};
 
 /// The time for which a replica that appears during the drain must stay ready.
@@ -68,9 +68,8 @@ struct Term {
     network: NetworkId,
     ends: Duration,
     is_standby: bool,
-    /// The latest records of `node`, kept to detect the new drain ack that ends the probation.
-    /// `None` if no ack is awaited.
-    before_ack: Option<Arc<Member>>,
+    /// Set while the next drain ack of `node` would end the probation.
+    awaited_ack: Option<AckWatch>,
 }
 
 impl Term {
@@ -78,10 +77,9 @@ impl Term {
     /// host's current `records` contain a new one, the probation ends now.
     fn resume(&mut self, running: &Self, records: &Arc<Member>, now: Duration) {
         self.ends = self.ends.min(running.ends);
-        match &running.before_ack {
-            Some(before) if has_new_ack(before, records) => self.ends = self.ends.min(now),
-            Some(_) => self.before_ack = Some(Arc::clone(records)),
-            None => {}
+        self.awaited_ack.clone_from(&running.awaited_ack);
+        if self.awaited_ack.take_if(|watch| watch.follow(records)).is_some() {
+            self.ends = self.ends.min(now);
         }
     }
 }
@@ -122,13 +120,13 @@ impl Probation {
     pub(super) fn await_acks(&mut self, cluster: &Cluster) {
         for term in self.terms.values_mut().filter(|term| !term.is_standby) {
             term.ends = self.now + ACK_TIMEOUT;
-            term.before_ack = cluster.view.members.get(&term.node).cloned();
+            term.awaited_ack = cluster.view.members.get(&term.node).map(AckWatch::new);
         }
     }
 
     /// Lets each current candidate pass its probation now, unless it is waiting for a drain ack.
     pub(super) fn waive(&mut self) {
-        for term in self.terms.values_mut().filter(|term| term.before_ack.is_none()) {
+        for term in self.terms.values_mut().filter(|term| term.awaited_ack.is_none()) {
             term.ends = self.now;
         }
     }
@@ -184,7 +182,7 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
                 network,
                 ends: now + term_length(&backend),
                 is_standby,
-                before_ack: None,
+                awaited_ack: None,
             };
             candidates.push((Candidate { endpoint: backend.endpoint.id, role }, term));
         }
@@ -246,7 +244,7 @@ fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
         let role = Role::Listing { version: part.version };
         // A standby has no probation, because its clients must never return to a former primary.
         let ends = if is_standby { now } else { now + PROBATION };
-        let term = Term { node: placed.node, network, ends, is_standby, before_ack: None };
+        let term = Term { node: placed.node, network, ends, is_standby, awaited_ack: None };
         candidates.push((Candidate { endpoint, role }, term));
     }
     candidates

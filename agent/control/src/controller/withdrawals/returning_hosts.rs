@@ -3,15 +3,15 @@
 //! A host counts as alive again from its first packet, but its new records arrive later. Until
 //! then, the containers that it lost in a reboot still look ready.
 //!
-//! Records contain no boot ID, so this module waits until the host publishes a new drain ack (its
-//! acknowledgement that it sends no more connections to a draining endpoint). An agent always
-//! publishes its endpoints before its acks, so the endpoints are then current. The wait is short,
-//! because a host sends an ack as soon as its own replica takes over.
+//! Records contain no boot ID, so this module waits for the host's next
+//! [drain ack](super::ack_watch). The wait is short, because a host sends an ack as soon as its own
+//! replica takes over.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use weft_model::{EndpointId, Liveness, Member, NetworkId, NodeId};
+use weft_model::{AgentLiveness, EndpointId, Liveness, Member, NetworkId, NodeId};
 
+use super::ack_watch::AckWatch;
 use crate::cluster::Cluster;
 
 /// The time after which the records of a returning host count as current without an ack.
@@ -25,12 +25,12 @@ pub(super) struct ReturningHosts(BTreeMap<NodeId, Outage>);
 struct Outage {
     /// The host's records while it was unreachable.
     records: Arc<Member>,
-    /// The host's records at the last update, which are compared with the current ones to detect a
-    /// new drain ack. Comparing with `records` could miss an ack, because undoing and repeating a
-    /// drain produces the same acks as before.
-    latest: Arc<Member>,
-    /// The uptime at which the host returned.
-    ended: Option<Duration>,
+    confirmation: AckWatch,
+    /// Whether the host's agent has run since the host returned. If it has not, the host counts as
+    /// alive because it still forwards, which rules out a reboot.
+    has_agent_run: bool,
+    /// The uptime since which the host is back and nothing casts doubt on its records.
+    undoubted_since: Option<Duration>,
 }
 
 impl ReturningHosts {
@@ -41,15 +41,11 @@ impl ReturningHosts {
 
         for (node, member) in &cluster.view.members {
             if member.liveness != Liveness::Alive {
-                let outage =
-                    Outage { records: Arc::clone(member), latest: Arc::clone(member), ended: None };
-                self.0.insert(*node, outage);
+                self.0.insert(*node, Outage::new(member));
             } else if let Some(outage) = self.0.get_mut(node) {
-                outage.ended.get_or_insert(now);
-                if outage.has_timed_out(now) || has_new_ack(&outage.latest, member) {
+                outage.follow_doubts(member, cluster.agent(*node), now);
+                if outage.has_timed_out(now) || outage.confirmation.follow(member) {
                     self.0.remove(node);
-                } else {
-                    outage.latest = Arc::clone(member);
                 }
             }
         }
@@ -74,15 +70,28 @@ impl ReturningHosts {
 }
 
 impl Outage {
-    fn has_timed_out(&self, now: Duration) -> bool {
-        self.ended.is_some_and(|ended| ended + CONFIRMATION_TIMEOUT <= now)
+    fn new(records: &Arc<Member>) -> Self {
+        Self {
+            records: Arc::clone(records),
+            confirmation: AckWatch::new(records),
+            has_agent_run: false,
+            undoubted_since: None,
+        }
     }
-}
 
-/// Returns whether a host has published a drain ack between two versions of its records.
-pub(super) fn has_new_ack(before: &Member, after: &Member) -> bool {
-    after.drained.iter().any(|(network, acks)| match before.drained.get(network) {
-        Some(earlier) => !acks.is_subset(earlier),
-        None => !acks.is_empty(),
-    })
+    /// Holds the timeout back while writes are missing, or the agent has stopped again. That agent
+    /// may have started after a reboot, and ended before it published its records.
+    fn follow_doubts(&mut self, member: &Member, agent: AgentLiveness, now: Duration) {
+        self.has_agent_run |= agent.is_running();
+        let has_stopped_again = self.has_agent_run && !agent.is_running();
+        if member.is_missing_writes || has_stopped_again {
+            self.undoubted_since = None;
+        } else {
+            self.undoubted_since.get_or_insert(now);
+        }
+    }
+
+    fn has_timed_out(&self, now: Duration) -> bool {
+        self.undoubted_since.is_some_and(|since| since + CONFIRMATION_TIMEOUT <= now)
+    }
 }

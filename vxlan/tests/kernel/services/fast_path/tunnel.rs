@@ -1,6 +1,6 @@
 //! VXLAN packets that bypass the host's IP stack.
 
-use std::{net::UdpSocket, thread, time::Duration};
+use std::{net::UdpSocket, time::Duration};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use weft_vxlan::{Namespace, TokenBucket, limit_port};
@@ -239,7 +239,7 @@ fn datagram_after_a_pause_does_not_skip_the_queue_of_its_port() {
         for datagram in &datagrams {
             client.send(datagram.as_bytes()).unwrap();
             server.recv(&mut [0]).unwrap();
-            thread::sleep(Duration::from_millis(5));
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let frames = capture.frames();
 

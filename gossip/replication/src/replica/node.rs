@@ -335,6 +335,11 @@ impl NodeRecords {
     /// Notes whether the confirmed entries match the writer's total, and drops the unconfirmed ones
     /// if they do. Returns whether that result or the entries have changed.
     fn check_total(&mut self) -> bool {
+        // A forgotten node has no entries, so nothing about it is visible.
+        if self.entries.is_empty() {
+            return false;
+        }
+
         let was_missing_writes = self.is_missing_writes;
         self.is_missing_writes = !self.is_complete();
         if self.is_missing_writes {

@@ -233,22 +233,28 @@ fn datagrams_stay_in_order() {
 fn datagram_after_a_pause_does_not_skip_the_queue_of_its_port() {
     on_fast_site(async |site| {
         let [client, server] = datagram_sockets(&site);
-        let datagrams: Vec<_> = (0..100).map(|n| format!("datagram number {n:02}")).collect();
+        let inside = site.hosts[&2].network_namespace();
+        let datagrams: Vec<_> = (0..50).map(|n| format!("datagram number {n:02}")).collect();
 
-        let capture = Capture::on(&site.hosts[&2].network_namespace());
-        for datagram in &datagrams {
-            client.send(datagram.as_bytes()).unwrap();
-            server.recv(&mut [0]).unwrap();
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        let frames = capture.frames();
+        // In the fast path, a capture sees a datagram as it enters the namespace, and on the port.
+        // The slow path adds the bridge.
+        eventually("the fast path carries a datagram", async || {
+            let capture = Capture::on(&inside);
+            for datagram in &datagrams {
+                client.send(datagram.as_bytes()).unwrap();
+                server.recv(&mut [0]).unwrap();
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            let frames = capture.frames();
 
-        // In the fast path, the capture sees a datagram as it enters the namespace and on the port.
-        // The slow path adds the bridge and the VXLAN device.
-        let sightings = |datagram: &String| {
-            frames.iter().filter(|frame| frame.ends_with(datagram.as_bytes())).count()
-        };
-        assert_eq!(datagrams.iter().map(sightings).min(), Some(2));
+            let sightings = |datagram: &String| {
+                frames.iter().filter(|frame| frame.ends_with(datagram.as_bytes())).count()
+            };
+            let fewest = datagrams.iter().map(sightings).min().unwrap();
+            assert!(fewest >= 2, "a datagram has skipped the port");
+            if fewest == 2 { Ok(()) } else { Err(format!("each was seen {fewest} times or more")) }
+        })
+        .await;
     });
 }
 

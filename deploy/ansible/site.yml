@@ -1,5 +1,5 @@
 # Joins the hosts of the inventory group `weft` into one cluster. Run it from target/packages:
-#   ansible-playbook -i HOSTS -e weft_package=$PWD/weft_0.9.0_amd64.deb …/deploy/ansible/site.yml
+#   ansible-playbook -i HOSTS -e weft_package=$PWD/weft_0.10.0_amd64.deb …/deploy/ansible/site.yml
 # The playbook is idempotent. With a newer package, it upgrades one host at a time.
 - hosts: weft
   become: true

@@ -7,5 +7,5 @@ write_files:
     permissions: "0600"
     content: TOKEN
 runcmd:
-  - curl -fsS https://files.example/install.sh | sh -s -- https://files.example/weft_0.9.0_amd64.deb
+  - curl -fsS https://files.example/install.sh | sh -s -- https://files.example/weft_0.10.0_amd64.deb
   - weft up --token-file /run/weft-token

@@ -57,7 +57,7 @@ use crate::Client;
 #[command(after_help = "Examples:
   ./weft node upgrade
   weft node upgrade --dry-run weft-linux-x86_64 weft-linux-aarch64
-  weft node upgrade --ssh 'ssh -l admin' weft_0.9.0_amd64.deb --previous weft_0.8.0_amd64.deb
+  weft node upgrade --ssh 'ssh -l admin' weft_0.10.0_amd64.deb --previous weft_0.9.0_amd64.deb
   weft node upgrade --rollback 0.8.0")]
 pub(crate) struct Upgrade {
     /// A binary, .deb or .rpm for each architecture and installation method (default: this binary).

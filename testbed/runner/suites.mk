@@ -172,7 +172,7 @@ soak: deps engine-deps randomised-build ## Run random operations and faults on r
 NIGHTLY_SUITES += test-properties
 # Some unit tests compare the code with its reference.
 test-properties.reads = $(LAB) dns/tests/* gossip/tests/* gossip/*/tests/* vxlan/tests/* vxlan/tunnel/tests/* testbed/sim/* \
-	$(patsubst %,docs/reference/%.md,api cli findings metrics) docs/internals/encryption.md
+	$(patsubst %,docs/reference/%.md,cli findings metrics) docs/internals/encryption.md
 test-properties: deps ## Run the property tests from a new seed; SEED=n repeats a run
 	PROPTEST_RNG_SEED=$(SEED) $(SUITE) 'kind(lib) | binary(machine) | binary(resolver) | binary(projects)' --test-threads 8
 

@@ -1,7 +1,9 @@
 //! Generates `docs/openapi.json`, the OpenAPI 3.1 description of the API.
 //!
 //! Operations come from the route tables, schemas from the handlers' argument and return types, and
-//! response descriptions from `docs/reference/api.md`.
+//! response descriptions from [`RESPONSES`].
+
+mod responses;
 
 use std::{collections::BTreeMap, env, fs};
 
@@ -13,11 +15,12 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Value, json};
 use weft_api::types::Problem;
 
+use self::responses::RESPONSES;
 use super::extract::{Body, Created, Json, Params, Refused};
 
 #[test]
 fn openapi_document_is_up_to_date() {
-    let mut description = Description::new(include_str!("../../../../docs/reference/api.md"));
+    let mut description = Description::new();
     super::describe_all(&mut description);
     super::discovery::describe(&mut description);
     let text = description.finish();
@@ -39,28 +42,22 @@ pub(crate) struct Description {
     schemas: SchemaGenerator,
     paths: BTreeMap<String, BTreeMap<&'static str, Value>>,
     /// The response description of each operation, keyed by `METHOD PATH`.
-    answers: BTreeMap<String, String>,
+    answers: BTreeMap<&'static str, &'static str>,
 }
 
 impl Description {
-    /// Creates a builder from the Markdown `page`. Each table row must start with the method and
-    /// path, and end with the response description.
-    fn new(page: &str) -> Self {
+    fn new() -> Self {
         let settings = SchemaSettings::draft2020_12();
         let settings =
             settings.with(|settings| settings.definitions_path = "/components/schemas".into());
-        let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.strip_suffix(" |"));
-        let answers = rows.filter_map(|row| {
-            let (operation, rest) = row.split_once("` | ")?;
-            let answer = rest.rsplit("| ").next()?;
-            let is_operation = operation.contains(" /v1/") && operation != "GET /v1/openapi.json";
-            is_operation.then(|| (operation.to_owned(), without_links(answer)))
-        });
-        let answers = answers.collect();
+
+        let answers: BTreeMap<_, _> = RESPONSES.iter().copied().collect();
+        assert_eq!(answers.len(), RESPONSES.len(), "openapi/responses.rs lists a route twice");
+
         Self { schemas: settings.into_generator(), paths: BTreeMap::new(), answers }
     }
 
-    /// Adds the operation of one route. Panics if the reference page has no row for it.
+    /// Adds the operation of one route. Panics if [`RESPONSES`] has no row for it.
     pub(crate) fn add<Arguments, H: Handler<Arguments>>(
         &mut self,
         path: &str,
@@ -79,8 +76,8 @@ impl Description {
         }
         let answer = self
             .answers
-            .remove(&row)
-            .unwrap_or_else(|| panic!("the API reference page has no row for {row}"));
+            .remove(row.as_str())
+            .unwrap_or_else(|| panic!("openapi/responses.rs has no row for {row}"));
 
         let in_path = |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}});
         let mut operation = json!({
@@ -102,7 +99,7 @@ impl Description {
     fn finish(mut self) -> String {
         assert!(
             self.answers.is_empty(),
-            "the API reference page lists routes that do not exist: {:?}",
+            "openapi/responses.rs lists routes that do not exist: {:?}",
             self.answers
         );
         let problem = self.schemas.subschema_for::<Problem>();
@@ -122,18 +119,6 @@ impl Description {
             },
         });
         format!("{document:#}\n")
-    }
-}
-
-/// Replaces Markdown links with their text, because relative links do not work in the OpenAPI
-/// document.
-fn without_links(text: &str) -> String {
-    match text.split_once("](") {
-        Some((before, rest)) => {
-            let (_, after) = rest.split_once(')').unwrap_or_default();
-            format!("{}{}", before.replacen('[', "", 1), without_links(after))
-        }
-        None => text.to_owned(),
     }
 }
 

@@ -67,7 +67,7 @@ fn expire(queries: &mut Queries, now: Instant) -> bool {
         let window = match collision {
             // Remember an ambiguous name for a day, because a client with a connection pool rarely
             // resolves it again.
-            Collision::Ambiguous => Duration::from_secs(24 * 60 * 60),
+            Collision::Ambiguous => Duration::from_hours(24),
             // Forget a withheld name soon, because a client that still needs an address keeps
             // retrying.
             Collision::Withheld => Duration::from_secs(20),

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::limiter::ClientKey;
 
 /// The time for which a failure is reported after its last occurrence.
-const WINDOW: Duration = Duration::from_secs(120);
+const WINDOW: Duration = Duration::from_mins(2);
 /// The time for which upstream servers must keep failing before that is reported as an outage. It
 /// is longer than the retries of one lookup.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);

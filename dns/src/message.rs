@@ -25,7 +25,7 @@ pub(crate) fn name_of(query: &[u8]) -> String {
 /// Returns the mnemonic of the queried record type.
 pub(crate) fn type_of(query: &[u8]) -> String {
     let question = Message::from_slice(query).ok().and_then(|query| query.sole_question().ok());
-    question.map(|question| question.qtype().to_string()).unwrap_or_default()
+    question.map_or_default(|question| question.qtype().to_string())
 }
 
 /// Returns whether `reply` shows that its name exists, with or without records of the queried type.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::limiter::ClientKey;
 
 /// The time for which a query is remembered.
-const WINDOW: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_mins(1);
 /// The maximum number of names that are remembered for one client.
 const MAX_NAMES: usize = 64;
 

@@ -59,13 +59,13 @@ impl Roster {
     /// Returns the current statements, which are empty before [`Self::attach`].
     pub(crate) fn statements(&self) -> Arc<Statements> {
         let statements = self.gossip.borrow().as_ref().map(Gossip::statements);
-        statements.map(|statements| Arc::clone(&statements.borrow())).unwrap_or_default()
+        statements.map_or_default(|statements| Arc::clone(&statements.borrow()))
     }
 
     /// Returns the current view, which is empty before [`Self::attach`].
     pub(crate) fn view(&self) -> Arc<ClusterView> {
         let view = self.gossip.borrow().as_ref().map(Gossip::view);
-        view.map(|view| Arc::clone(&view.borrow())).unwrap_or_default()
+        view.map_or_default(|view| Arc::clone(&view.borrow()))
     }
 
     pub(crate) async fn learn(&self, statements: Vec<Statement>) -> Result<(), Stopped> {

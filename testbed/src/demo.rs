@@ -214,5 +214,5 @@ fn line(text: &str) {
     println!("{text}");
 }
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const METRICS: &str = "127.0.0.1:9480";

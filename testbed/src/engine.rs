@@ -23,7 +23,7 @@ pub use podman::Podman;
 pub use programs::current_program;
 
 /// Timeout for DNS changes, and for cleanup after an engine removes a container.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A container engine with a Docker-compatible CLI, running on one host.
 pub trait Engine {

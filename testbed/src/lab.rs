@@ -187,7 +187,7 @@ impl Lab {
             host.weft(&format!("{command} --name h{index} --advertise {address}"))?.ok()?;
             host.start_agent()?;
         }
-        lab.wait_all_alive(Duration::from_secs(60))?;
+        lab.wait_all_alive(Duration::from_mins(1))?;
         Ok(lab)
     }
 
@@ -228,7 +228,7 @@ impl Lab {
         first.weft(&format!("init --name h1 --advertise {}", first.address()))?.ok()?;
         first.start_agent()?;
         (2..=hosts).try_for_each(|index| self.join(index))?;
-        Self::wait_alive(&self.hosts[..usize::from(hosts)], Duration::from_secs(60))
+        Self::wait_alive(&self.hosts[..usize::from(hosts)], Duration::from_mins(1))
     }
 
     /// Joins host `index` to the cluster of host 1 and starts its agent.
@@ -495,7 +495,7 @@ pub fn sweep(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 fn states(nodes: &Value) -> BTreeMap<String, String> {
     let text =
         |node: &Value, field| node.get(field).and_then(Value::as_str).unwrap_or("?").to_owned();
-    let nodes = nodes.as_array().map(Vec::as_slice).unwrap_or_default();
+    let nodes = nodes.as_array().map_or_default(Vec::as_slice);
     nodes.iter().map(|node| (text(node, "name"), text(node, "state"))).collect()
 }
 

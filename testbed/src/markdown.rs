@@ -104,7 +104,7 @@ impl Block {
 
 impl Note {
     fn parse(line: &str) -> Option<Self> {
-        let (kind, text) = line.strip_prefix("<!-- ")?.strip_suffix(" -->")?.split_once(": ")?;
+        let (kind, text) = line.strip_circumfix("<!-- ", " -->")?.split_once(": ")?;
         match (kind, kind.strip_prefix("where ")) {
             ("not run", _) => Some(Self::NotRun(text.to_owned())),
             ("save as", _) => Some(Self::SaveAs(text.to_owned())),

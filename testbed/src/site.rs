@@ -21,7 +21,7 @@ use self::acme::Acme;
 use crate::{Block, Daemon, Docker, Engine as _, Host, Lab, current_program, eventually};
 
 /// The time for a proxy to start and to obtain a certificate.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 /// The line that curl prints for each response.
 const WRITE_OUT: &str =
     "%{stderr}%{http_code} %{num_connects} %header{x-backend} %header{x-forwarded-for}\n";

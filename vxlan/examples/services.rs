@@ -93,7 +93,7 @@ async fn measure(dir: &Path) -> Outcome<()> {
     for count in [10u16, 1_000] {
         let mut balance = services(count);
         for pool in balance.frontends.values_mut() {
-            Arc::make_mut(pool).affinity = Some(Duration::from_secs(600));
+            Arc::make_mut(pool).affinity = Some(Duration::from_mins(10));
         }
         site.apply(&balance).await?;
         let changes = site.change(&mut balance, count / 2).await?;
@@ -119,7 +119,7 @@ impl Site {
             ..Desired::default()
         })));
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-        let resync = Duration::from_secs(3600);
+        let resync = Duration::from_hours(1);
         let config = weft_vxlan::Config {
             runtime_dir: dir.join("run"),
             resync,
@@ -187,7 +187,7 @@ impl Site {
     /// Modifies weft's tables with `nft` and returns how long the repair takes.
     async fn heal(&self, edit: &[&str]) -> Outcome<Duration> {
         let repairs = |status: &weft_vxlan::Status| {
-            status.services.networks.get(&net()).map(|network| network.repairs).unwrap_or_default()
+            status.services.networks.get(&net()).map_or_default(|network| network.repairs)
         };
         let mut status = self.plane.status();
         let before = repairs(&status.borrow_and_update());

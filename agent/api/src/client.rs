@@ -42,7 +42,7 @@ use super::types::Problem;
 use crate::{DEFAULT_STATE_DIR, Release, progress};
 
 /// The default deadline of a request.
-const DEADLINE: Duration = Duration::from_secs(120);
+const DEADLINE: Duration = Duration::from_mins(2);
 /// The interval between the liveness checks during a request, and the timeout of each.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(2);
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -32,7 +32,7 @@ pub(crate) fn template() -> String {
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
 
     let row = |command: &clap::Command| {
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let about = command.get_about().map_or_default(ToString::to_string);
         format!("\n  {literal}{:width$}{literal:#}  {about}", command.get_name())
     };
     let groups = GROUPS.map(|(heading, names)| {

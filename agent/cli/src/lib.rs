@@ -262,7 +262,7 @@ mod tests {
                 .get_subcommands()
                 .filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
             {
-                let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
+                let help = sub.get_after_help().map_or_default(ToString::to_string);
                 let parent = sub.has_subcommands();
                 assert!(parent || help.contains("Example"), "{} has no example", sub.get_name());
                 check(sub);

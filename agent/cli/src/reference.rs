@@ -118,7 +118,7 @@ fn table<'a>(heading: &str, args: impl Iterator<Item = &'a Arg>) -> String {
 fn row(arg: &Arg) -> String {
     // An option without a long name already prints as its short one.
     let short = arg.get_short().filter(|_| arg.get_long().is_some());
-    let short = short.map(|short| format!("-{short}, ")).unwrap_or_default();
+    let short = short.map_or_default(|short| format!("-{short}, "));
     let help = arg.get_long_help().or_else(|| arg.get_help());
     let help = help.unwrap_or_else(|| panic!("{arg} has no description")).to_string();
     let mut sentences = vec![sentence(&help.replace("\n\n", " "))];

@@ -69,7 +69,7 @@ impl Host {
         };
         let core = Controller::restore(config, Aliases::default(), start, Now::default())?;
         // The warm-up has ended by then.
-        let mut host = Self { core, uptime: Duration::from_secs(60) };
+        let mut host = Self { core, uptime: Duration::from_mins(1) };
         host.step(Event::Tick)?;
         Ok(host)
     }

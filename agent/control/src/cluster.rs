@@ -406,9 +406,7 @@ impl Cluster {
     /// `network` and that no block owner grants.
     pub fn refused(&self, network: &Network) -> BTreeMap<NodeId, u64> {
         let count = || weft_ipam::refused(network, &self.space_view(network.id));
-        self.part(network.id)
-            .map(|part| part.refused.get_or_init(count).clone())
-            .unwrap_or_default()
+        self.part(network.id).map_or_default(|part| part.refused.get_or_init(count).clone())
     }
 
     /// Returns the floating addresses of `network`, each with its current holder, if any.

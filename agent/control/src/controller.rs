@@ -93,7 +93,7 @@ const GRANT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The maximum time a request waits for a reachable block owner that has free addresses. Such an
 /// owner is normally only slow, but one that cannot write its state never responds.
-const DELEGATION_DEADLINE: Duration = Duration::from_secs(60);
+const DELEGATION_DEADLINE: Duration = Duration::from_mins(1);
 /// The maximum time a request waits for an unknown network, which another node may have just
 /// created.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -117,8 +117,7 @@ pub(crate) fn split(
     let mut texts = Vec::new();
     let mut rest = json.as_str();
     while !rest.is_empty() {
-        let end = (1..=PART_BYTES.min(rest.len())).rfind(|end| rest.is_char_boundary(*end));
-        let (text, after) = rest.split_at(end.unwrap_or(rest.len()));
+        let (text, after) = rest.split_at(rest.floor_char_boundary(PART_BYTES));
         texts.push(text.to_owned());
         rest = after;
     }

@@ -156,7 +156,7 @@ pub fn milliseconds(text: &str) -> Result<u32, String> {
 /// Parses a duration of whole milliseconds, such as `500ms` or `1h30m`.
 pub fn duration_up_to(max: Duration, text: &str) -> Result<Duration, String> {
     let text = parse::trim(text);
-    let duration = humantime::parse_duration(text.strip_prefix('+').unwrap_or(text))
+    let duration = humantime::parse_duration(text.trim_prefix('+'))
         .map_err(|_| "expected a number and a unit (ms, s, m, h or d), such as 30s")?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err("expected a whole number of milliseconds".into());

@@ -145,12 +145,12 @@ impl Encryption {
 
     /// Returns the loss on the path to each peer that responds.
     pub(crate) fn loss(&self) -> Arc<BTreeMap<NodeId, PathLoss>> {
-        self.tunnel.as_ref().map(Tunnel::loss).unwrap_or_default()
+        self.tunnel.as_ref().map_or_default(Tunnel::loss)
     }
 
     /// Returns the tunnel's traffic counters since the agent started.
     pub fn counters(&self) -> Counters {
-        self.tunnel.as_ref().map(Tunnel::counters).unwrap_or_default()
+        self.tunnel.as_ref().map_or_default(Tunnel::counters)
     }
 }
 

@@ -124,7 +124,7 @@ impl Sighting {
 
         let mut index = lock();
         let earlier = index.files.remove(&self.name).filter(|known| known.status == self.status);
-        let mut results = earlier.map(|known| known.results).unwrap_or_default();
+        let mut results = earlier.map_or_default(|known| known.results);
         results.insert(reading.into(), result.into());
 
         index.files.insert(self.name, Known { status: self.status, results });

@@ -24,7 +24,7 @@ const MAX_BYTES: usize = 16 << 20;
 const WRITER_TIMEOUT_MS: u16 = 2_000;
 
 /// The maximum time to read a pipe or device. The writer may be `ssh`, prompting for a password.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Reads the file at `path`.
 pub fn read(path: &Path) -> io::Result<String> {
@@ -37,7 +37,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 /// Reads a file of the system, such as one in `/proc`, replacing bytes that are not UTF-8. Linux
 /// allows such bytes in paths and in the names of processes and interfaces.
 pub fn read_lossy(path: impl AsRef<Path>) -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
+    Ok(String::from_utf8_lossy_owned(std::fs::read(path)?))
 }
 
 /// Reads `source` to its end.

@@ -52,7 +52,7 @@ impl Account {
         arguments: impl IntoIterator<Item = &'a str>,
     ) -> Option<String> {
         let ended = self.command(program).args(arguments).stdin(Stdio::null()).output().ok()?;
-        ended.status.success().then(|| String::from_utf8_lossy(&ended.stdout).into_owned())
+        ended.status.success().then(|| String::from_utf8_lossy_owned(ended.stdout))
     }
 
     /// Returns the home directory to which OpenSSH expands `~`. It comes from the user database,

@@ -222,7 +222,7 @@ fn forward(mut stderr: ChildStderr, mark: Option<&'static str>) -> Receiver<Stri
             let length = chunk.len();
             stderr.consume(length);
         }
-        let _ = sender.send(String::from_utf8_lossy(&log).into_owned());
+        let _ = sender.send(String::from_utf8_lossy_owned(log));
     });
     receiver
 }

@@ -47,8 +47,7 @@ impl ShellCommand {
         let mut arguments = arguments.iter();
 
         for part in template.split_whitespace() {
-            let mut next_words =
-                || arguments.next().map(|argument| argument.words()).unwrap_or_default();
+            let mut next_words = || arguments.next().map_or_default(|argument| argument.words());
             if part == "{}" {
                 for word in &next_words() {
                     push(&mut line, word);

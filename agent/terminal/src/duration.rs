@@ -6,8 +6,8 @@ use weft_api::types::FLOW_HISTORY;
 use weft_control::syntax::duration_up_to as up_to;
 pub use weft_control::syntax::milliseconds;
 
-const HOUR: Duration = Duration::from_secs(3_600);
-const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 86_400);
+const HOUR: Duration = Duration::from_hours(1);
+const MAX_TOKEN_TTL: Duration = Duration::from_hours(30 * 24);
 
 /// Parses a timeout of at most one hour.
 pub fn parse(text: &str) -> Result<Duration, String> {

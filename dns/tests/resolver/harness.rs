@@ -76,7 +76,7 @@ impl Harness {
 /// Returns a configuration in which no connection or upstream query times out during a test.
 pub(crate) fn without_timeouts() -> Config {
     let mut config = Config::default();
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     (config.tcp.idle, config.upstream.attempt, config.upstream.deadline) = (hour, hour, 3 * hour);
     config
 }
@@ -188,4 +188,4 @@ pub(crate) fn reply_with(query: &[u8], rcode: Rcode, count: u8) -> Vec<u8> {
 }
 
 /// Timeout for each test step, long enough for a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);

@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeSet, sync::Arc, time::Duration};
 
 use domain::base::{Message, Rtype, iana::Rcode};
 use tokio::{
@@ -135,7 +135,7 @@ async fn trickling_connection_times_out() {
             }
         }
     });
-    assert!(matches!(ended.await, Ok(0) | Err(_)));
+    assert_matches!(ended.await, Ok(0) | Err(_));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! An alias such as `shop.example` overrides only the addresses of the real site, and only while a
 //! container has it.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use domain::base::Rtype;
 use weft_dns::{Directory, Entry, NameHistory, Reply};
@@ -79,7 +79,7 @@ fn other_records_are_forwarded_unless_they_name_another_server() {
 fn upstream_cannot_deny_that_the_alias_exists() {
     let packet = query("shop.example", Rtype::TXT);
     let reply = ask(&packet, &directory_with(vec![site()]), BACK, "10.33.0.200");
-    assert!(matches!(reply, Reply::Forward(forward) if forward.name_exists));
+    assert_matches!(reply, Reply::Forward(forward) if forward.name_exists);
 }
 
 #[test]

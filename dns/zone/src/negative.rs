@@ -74,7 +74,7 @@ mod tests {
         question.push((name("db"), Rtype::A)).unwrap();
         let mut authority = question.authority();
         authority.header_mut().set_rcode(Rcode::NXDOMAIN);
-        let day = Ttl::from_secs(86_400);
+        let day = Ttl::from_hours(24);
         let soa = Soa::new(name("a.root"), name("nobody"), Serial(7), day, day, day, day);
         authority.push((name("."), Class::IN, day, soa)).unwrap();
         let mut reply = authority.finish();

@@ -55,7 +55,7 @@ impl Distance {
 /// staging's database while its own database is down.
 pub(crate) fn may_leave_namespace(client: Option<&str>, key: &str) -> bool {
     let Some((_, job)) = client.and_then(job) else { return true };
-    let key = key.strip_suffix(".tasks").unwrap_or(key);
+    let key = key.trim_suffix(".tasks");
 
     // Reverse the labels of the job's name, so that it can be compared with `key`, which is in that
     // order.

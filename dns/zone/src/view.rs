@@ -431,7 +431,7 @@ impl<'a> View<'a> {
 /// prefixed with `_port._protocol`.
 fn is_single(key: &str) -> bool {
     let owner = split_srv_prefix(key).map_or(key, |(owner, ..)| owner);
-    let bare = owner.strip_suffix(".tasks").unwrap_or(owner);
+    let bare = owner.trim_suffix(".tasks");
     !bare.is_empty() && !bare.contains('.')
 }
 

@@ -450,9 +450,9 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            quarantine: Duration::from_secs(60),
-            idle: Duration::from_secs(600),
-            request_timeout: Duration::from_secs(600),
+            quarantine: Duration::from_mins(1),
+            idle: Duration::from_mins(10),
+            request_timeout: Duration::from_mins(10),
         }
     }
 }

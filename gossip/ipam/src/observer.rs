@@ -78,7 +78,10 @@ fn is_only_holder(local: &LocalView<'_>, node: NodeId, grant: &AddressGrant) -> 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::{
+        assert_matches,
+        collections::{BTreeMap, BTreeSet},
+    };
 
     use weft_model::{Driver, Family, Hold, HoldRecord, NetworkId, NetworkOptions, Pool, Vni};
 
@@ -120,7 +123,7 @@ mod tests {
         let network = network();
         let ip = "10.1.0.9".parse().unwrap();
         let block = Layout::of(&network).block_of(ip).unwrap();
-        assert!(matches!(block, Unit::Block(Family::V4, _)));
+        assert_matches!(block, Unit::Block(Family::V4, _));
         let grant = |unit, seq| AddressGrant { ip, unit, seq };
         let is_accepted = |holds: &BTreeMap<NodeId, HoldRecord>, n, grant: AddressGrant| {
             let holds = holds.iter().map(|(id, record)| (*id, record)).collect();

@@ -109,7 +109,7 @@ impl FromStr for DnsName {
     type Err = InvalidName;
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
-        let name = text.strip_suffix('.').unwrap_or(text);
+        let name = text.trim_suffix('.');
         let fault = match name.split('.').find_map(label_fault) {
             Some(Fault::Empty | Fault::Start | Fault::Long(_)) if name.contains('.') => Fault::Part,
             Some(fault) => fault,

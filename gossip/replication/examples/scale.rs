@@ -98,7 +98,7 @@ impl Cluster {
         while !waiting.is_empty() {
             let so_far = self.now - start;
             assert!(
-                so_far < Duration::from_secs(60),
+                so_far < Duration::from_mins(1),
                 "{} nodes did not converge within 60 s",
                 waiting.len()
             );

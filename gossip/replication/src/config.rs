@@ -93,8 +93,8 @@ impl Default for Timing {
         Self {
             gossip_interval: Duration::from_millis(500),
             suspect_after: Duration::from_millis(2500),
-            grace: Duration::from_secs(15 * 60),
-            forget_after: Duration::from_secs(24 * 60 * 60),
+            grace: Duration::from_mins(15),
+            forget_after: Duration::from_hours(24),
             leave_timeout: Duration::from_secs(1),
         }
     }

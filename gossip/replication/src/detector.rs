@@ -430,7 +430,7 @@ mod tests {
     fn local_stall_suspects_no_peer() {
         let mut clock = Clock::new();
         clock.hear([1, 2]);
-        clock.now += Duration::from_secs(60);
+        clock.now += Duration::from_mins(1);
         assert_eq!(clock.detector.tick(clock.now), TickResult { stalled: true, ..<_>::default() });
         assert_eq!(clock.run(Duration::from_secs(2), |_, _| {}), []);
         assert_eq!(clock.run(Duration::from_secs(10), |clock, _| clock.hear([1, 2])), []);

@@ -124,6 +124,8 @@ const STORED_HEAD_BYTES: usize = 12;
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -176,7 +178,7 @@ mod tests {
         let bomb = compress(&vec![0; 64 << 20]);
         assert!(bomb.len() < 16 << 10, "{}", bomb.len());
         let refused = decompress(&bomb, 1 << 20);
-        assert!(matches!(refused, Err(FrameError::TooLong { stated: 0x400_0000, .. })));
+        assert_matches!(refused, Err(FrameError::TooLong { stated: 0x400_0000, .. }));
     }
 
     #[test]
@@ -184,6 +186,6 @@ mod tests {
         let mut stream = zstd::stream::Encoder::new(Vec::new(), 1).unwrap();
         std::io::Write::write_all(&mut stream, &[0; 4096]).unwrap();
         let packed = stream.finish().unwrap();
-        assert!(matches!(decompress(&packed, 1 << 20), Err(FrameError::Corrupt)));
+        assert_matches!(decompress(&packed, 1 << 20), Err(FrameError::Corrupt));
     }
 }

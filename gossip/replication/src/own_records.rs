@@ -242,6 +242,8 @@ impl OwnRecords {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use weft_model::{NetworkId, NetworkRecord, WantRecord};
 
     use super::*;
@@ -253,7 +255,7 @@ mod tests {
         let want = || Some(Record::Want(WantRecord::default().into()));
         let outcome = own.write(vec![(Key::Want(id(1)), want()), (Key::Loan(id(1)), want())]);
         assert_eq!(outcome.written.len(), 1);
-        assert!(matches!(outcome.refused[..], [EncodeError::Mismatch { key: Key::Loan(_) }]));
+        assert_matches!(outcome.refused[..], [EncodeError::Mismatch { key: Key::Loan(_) }]);
         let before = vers(&own);
         assert_eq!(before.len(), 2, "expected the certificate and one record");
 

@@ -72,7 +72,7 @@ impl Statement {
     }
 
     pub(crate) fn id(&self) -> u64 {
-        let by = self.by.map(|node| node.to_string()).unwrap_or_default();
+        let by = self.by.map_or_default(|node| node.to_string());
         let digest = Sha256::new().chain_update(&self.text).chain_update(by).finalize();
         u64::from_be_bytes(*digest.first_chunk().expect("SHA-256 has 32 bytes"))
     }

@@ -157,9 +157,9 @@ fn statement_message(cluster: ClusterId, text: &str) -> Vec<u8> {
 }
 
 /// Default lifetime of a node certificate.
-pub const NODE_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
+pub const NODE_VALIDITY: Duration = Duration::from_hours(30 * 24);
 
-const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
+const AUTHORITY_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 
 fn parameters(common_name: String, validity: Validity) -> CertificateParams {
     let mut name = DistinguishedName::new();

@@ -122,6 +122,8 @@ const VERSION: u32 = 1;
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::identity::NODE_VALIDITY;
 
@@ -142,6 +144,6 @@ mod tests {
         assert_ne!(restored.node(), lost.node());
         assert!(restored.issuer().unwrap().authority.is_root());
         assert_eq!(restored.seeds().len(), 1);
-        assert!(matches!(restore(), Err(BackupError::Identity(IdentityError::Exists { .. }))));
+        assert_matches!(restore(), Err(BackupError::Identity(IdentityError::Exists { .. })));
     }
 }

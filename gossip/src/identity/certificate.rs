@@ -151,7 +151,7 @@ impl Certificate {
             .chunks(64)
             .map(|line| std::str::from_utf8(line).expect("base64 is ASCII"))
             .collect();
-        let issuer = self.issuer.as_ref().map(|issuer| issuer.to_pem()).unwrap_or_default();
+        let issuer = self.issuer.as_ref().map_or_default(|issuer| issuer.to_pem());
         let body = lines.join("\n");
         format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n{issuer}")
     }
@@ -194,8 +194,7 @@ impl Subject {
         let names = certificate
             .subject_alternative_name()
             .map_err(|_| InvalidCertificate::Encoding)?
-            .map(|extension| extension.value.general_names.as_slice())
-            .unwrap_or_default();
+            .map_or_default(|extension| extension.value.general_names.as_slice());
         match names {
             [GeneralName::URI(uri)] if certificate.is_ca() => Self::issuer_from_uri(uri)
                 .ok_or_else(|| InvalidCertificate::Name(uri.chars().take(128).collect())),
@@ -276,7 +275,7 @@ pub(super) const ROTATED_CA_MARKER: &str = " since ";
 
 /// Interval by which new certificates are backdated, to tolerate clocks that lag behind the
 /// issuer's.
-pub const BACKDATING: Duration = Duration::from_secs(3600);
+pub const BACKDATING: Duration = Duration::from_hours(1);
 
 /// Formats `time` for messages as RFC 3339, truncated to seconds.
 pub(crate) fn format_time(time: OffsetDateTime) -> String {

@@ -1,4 +1,4 @@
-use std::os::unix::fs::PermissionsExt;
+use std::{assert_matches, os::unix::fs::PermissionsExt};
 
 use proptest::prelude::*;
 use time::macros::datetime;
@@ -110,7 +110,7 @@ fn generation_increases_when_clock_goes_back() {
     let identity = init(dir.path()).unwrap();
     let first = identity.next_generation(NOW).unwrap();
     assert_eq!(first, 1_767_268_800);
-    let back = NOW - Duration::from_secs(86_400);
+    let back = NOW - Duration::from_hours(24);
     assert_eq!(Identity::load(dir.path()).unwrap().next_generation(back).unwrap(), first + 1);
     assert_eq!(identity.next_generation(back).unwrap(), first + 2);
 }
@@ -120,14 +120,14 @@ fn renewal_requires_same_key() {
     let dir = tempfile::tempdir().unwrap();
     let identity = init(dir.path()).unwrap();
     let authority = &identity.issuer().unwrap().authority;
-    let validity = Validity::starting(NOW + Duration::from_secs(86_400), NODE_VALIDITY);
+    let validity = Validity::starting(NOW + Duration::from_hours(24), NODE_VALIDITY);
     let newer = authority.issue(&identity.key().public_key(), identity.name(), validity);
     identity.renewed(newer.clone()).unwrap();
     assert_eq!(*Identity::load(dir.path()).unwrap().certificate(), newer);
 
     let unknown = PrivateKey::generate().public_key();
     let foreign = authority.issue(&unknown, identity.name(), validity);
-    assert!(matches!(identity.renewed(foreign), Err(IdentityError::Mismatch { .. })));
+    assert_matches!(identity.renewed(foreign), Err(IdentityError::Mismatch { .. }));
 }
 
 #[test]
@@ -143,9 +143,9 @@ fn interrupted_join_reuses_pending_key() {
 
 #[test]
 fn renewal_is_due_after_two_thirds() {
-    let validity = Validity::starting(NOW, 30 * Duration::from_secs(86_400) - BACKDATING);
-    assert_eq!(validity.renew_at(), NOW - BACKDATING + Duration::from_secs(20 * 86_400));
-    assert_eq!(validity.length() + BACKDATING, Duration::from_secs(30 * 86_400));
+    let validity = Validity::starting(NOW, 30 * Duration::from_hours(24) - BACKDATING);
+    assert_eq!(validity.renew_at(), NOW - BACKDATING + Duration::from_hours(20 * 24));
+    assert_eq!(validity.length() + BACKDATING, Duration::from_hours(30 * 24));
 }
 
 proptest! {

@@ -146,7 +146,7 @@ pub struct Grant {
 
 impl Default for Grant {
     fn default() -> Self {
-        Self { ttl: Duration::from_secs(3600), uses: 1 }
+        Self { ttl: Duration::from_hours(1), uses: 1 }
     }
 }
 
@@ -233,7 +233,7 @@ pub(crate) enum ConsumeError {
     File(FileError),
 }
 
-const EXPIRED_RETENTION: Duration = Duration::from_secs(86_400);
+const EXPIRED_RETENTION: Duration = Duration::from_hours(24);
 
 pub(super) fn path_in(directory: &Path) -> PathBuf {
     directory.join("tokens.json")
@@ -241,6 +241,8 @@ pub(super) fn path_in(directory: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use time::macros::datetime;
     use weft_model::ClusterId;
 
@@ -264,7 +266,7 @@ mod tests {
         }
 
         fn token(&self, store: &TokenStore, uses: u32) -> Token {
-            let grant = Grant { ttl: Duration::from_secs(60), uses };
+            let grant = Grant { ttl: Duration::from_mins(1), uses };
             store.create(&self.authority, &["192.0.2.1:1".parse().unwrap()], grant, NOW).unwrap()
         }
     }
@@ -293,7 +295,7 @@ mod tests {
         store.consume(token.id, node, NOW).unwrap();
         store.consume(token.id, node, NOW).unwrap();
 
-        let late = store.consume(token.id, node, NOW + Duration::from_secs(60));
+        let late = store.consume(token.id, node, NOW + Duration::from_mins(1));
         assert!(
             matches!(late, Err(ConsumeError::Refused(TokenRefusal::Expired { .. }))),
             "{late:?}"
@@ -335,7 +337,7 @@ mod tests {
             let joiner = PublicKey::from([9; 32]);
             store.tokens().judge(token.id, &joiner, &token.secret.key().prove(&joiner), later)
         };
-        assert!(matches!(judge(&expired), Err(TokenRefusal::Expired { .. })));
+        assert_matches!(judge(&expired), Err(TokenRefusal::Expired { .. }));
         assert_eq!(judge(&removed), Err(TokenRefusal::Unknown(removed.id)));
 
         store.remove(removed.id, later + EXPIRED_RETENTION).unwrap();

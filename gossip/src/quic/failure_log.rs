@@ -76,7 +76,7 @@ impl FailureLog {
     }
 }
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 const MAX_LINES_PER_MINUTE: u32 = 20;
 
 #[cfg(test)]

@@ -183,4 +183,4 @@ const HELLO: u8 = 0;
 /// Stream type of a gossip message.
 pub(super) const MESSAGE: u8 = 1;
 
-const MAX_CLOCK_JUMP: Duration = Duration::from_secs(600);
+const MAX_CLOCK_JUMP: Duration = Duration::from_mins(10);

@@ -511,7 +511,7 @@ impl Peer {
     fn deadline(&self) -> Instant {
         let idle = (!self.idle_reported).then(|| self.idle_at());
         let relay = self.relay_due().map(|(_, at)| at);
-        let far = Instant::now() + Duration::from_secs(3600);
+        let far = Instant::now() + Duration::from_hours(1);
         let all = [idle, self.links.next_close(), self.direct_due(), relay];
         all.into_iter().flatten().min().unwrap_or(far)
     }

@@ -330,7 +330,7 @@ impl Failure {
     }
 
     fn of_tls(text: &str) -> Self {
-        let text = text.strip_prefix(FOREIGN_ERROR).unwrap_or(text);
+        let text = text.trim_prefix(FOREIGN_ERROR);
         match text {
             "peer sent no certificates" => Self::new(FailureReason::NoCertificate, text),
             _ => Self::new(FailureReason::of_text(text), text),

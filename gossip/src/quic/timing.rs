@@ -46,9 +46,9 @@ impl Default for Timing {
             silence: Duration::from_secs(4),
             initial_rtt: Duration::from_millis(30),
             // With 500 peers, gossip contacts each peer about every 40 s, so connections stay open.
-            idle: Duration::from_secs(300),
+            idle: Duration::from_mins(5),
             linger: Duration::from_secs(1),
-            session_age: Duration::from_secs(3600),
+            session_age: Duration::from_hours(1),
             overlap: Duration::from_secs(30),
             retry_direct: Duration::from_secs(15),
         }

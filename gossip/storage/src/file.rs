@@ -227,9 +227,7 @@ fn mount_point(path: &Path) -> Option<PathBuf> {
 }
 
 fn describe_disk(mount_point: Option<&Path>) -> String {
-    mount_point
-        .map(|path| format!(" on the disk mounted at {}", path.display()))
-        .unwrap_or_default()
+    mount_point.map_or_default(|path| format!(" on the disk mounted at {}", path.display()))
 }
 
 #[cfg(test)]

@@ -251,7 +251,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, fs, time::Duration};
+    use std::{assert_matches, collections::BTreeMap, fs, time::Duration};
 
     use tokio::task::JoinSet;
 
@@ -283,7 +283,7 @@ mod tests {
             assert_eq!(file.load_or_relearn(), None);
         }
         let directory = StateFile::<Vec<u8>>::new(dir.path().into());
-        assert!(matches!(directory.load(), Err(LoadError::Unreadable(_))));
+        assert_matches!(directory.load(), Err(LoadError::Unreadable(_)));
     }
 
     #[tokio::test]

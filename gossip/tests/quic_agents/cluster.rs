@@ -279,7 +279,7 @@ pub(crate) async fn back_off(start: Instant) {
 /// Returns timing under which no connection times out during a test, so that a test can pass only
 /// without waiting for such a timeout.
 pub(crate) fn without_timeouts() -> Timing {
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     Timing { silence: hour, keep_alive: hour, idle: hour, ..Timing::default() }
 }
 
@@ -319,4 +319,4 @@ pub(crate) async fn settled<T: PartialEq + Debug>(
 }
 
 /// Timeout for every wait in these tests.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);

@@ -144,7 +144,7 @@ async fn issuer_rejects_clock_outside_new_certificate() {
     // The issuer's clock is two hours ahead. Its existing certificate is still valid for the
     // joining node, but a new certificate, backdated by only one hour, would not be valid yet.
     cluster.issuer.clock_error.store(2 * 3600, Ordering::Relaxed);
-    let token = cluster.token_of(Grant { ttl: Duration::from_secs(86_400), uses: 1 });
+    let token = cluster.token_of(Grant { ttl: Duration::from_hours(24), uses: 1 });
     let error = cluster.try_admit("beta", token.clone()).await.unwrap_err();
     let (joiner, server) = refused(&cluster, "beta", error, FailureReason::Clock).await;
     assert!(joiner.contains("the requesting node's clock is at"), "{joiner}");
@@ -168,7 +168,7 @@ async fn unreachable_seed_is_reported_and_skipped() {
     token.seeds.push(cluster.issuer.address());
     let mut join = cluster.join("beta", token);
     // The first seed never times out, so the join must try the second in the meantime.
-    join.limit = Duration::from_secs(3600);
+    join.limit = Duration::from_hours(1);
     tokio::time::timeout(TIMEOUT, Box::pin(join.run())).await.unwrap().unwrap();
 }
 

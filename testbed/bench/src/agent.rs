@@ -115,7 +115,7 @@ fn attach(host: &Host, name: &str, mut request: Value) -> anyhow::Result<IpAddr>
 
 fn wait_for_count(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
     lab.hosts().iter().try_for_each(|host| {
-        eventually(Duration::from_secs(60), &format!("{} lists all {what}", host.name()), || {
+        eventually(Duration::from_mins(1), &format!("{} lists all {what}", host.name()), || {
             let known = &host.status()?[what];
             ensure!(*known == count, "{known} of {count}");
             Ok(())
@@ -130,7 +130,7 @@ fn restart_all(lab: &Lab) -> anyhow::Result<Duration> {
     lab.hosts().iter().try_for_each(|host| host.start_agent())?;
     for host in lab.hosts() {
         let what = format!("`weft status` succeeds on {}", host.name());
-        eventually(Duration::from_secs(180), &what, || host.weft("status")?.ok().map(drop))?;
+        eventually(Duration::from_mins(3), &what, || host.weft("status")?.ok().map(drop))?;
     }
     Ok(started.elapsed())
 }
@@ -181,7 +181,7 @@ impl Usage {
         let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         let times = fields.skip(11).take(4).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
         let memory = |key| {
-            let value = status.lines().find_map(|line| line.strip_prefix(key)?.strip_suffix("kB"));
+            let value = status.lines().find_map(|line| line.strip_circumfix(key, "kB"));
             anyhow::Ok(value.with_context(|| format!("the agent has no {key}"))?.trim().parse()?)
         };
         Ok(Self {

@@ -176,4 +176,4 @@ const COMMANDS: usize = 60;
 /// Number of containers already attached on each host in the second half of the benchmark.
 const EXTRA_CONTAINERS: usize = 50;
 const NETWORK: &str = "course";
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);

@@ -11,7 +11,7 @@ use weft_testbed::{DockerApi, Host, Lab, Stop, api_call, pace, poll_every};
 use super::agent::Usage;
 use crate::report::{Figure, Target, percentile};
 
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 const SAMPLES: usize = 50;
 /// The number of Traefik labels of each container, which take about 1 KB together.
 const LABELS: usize = 12;

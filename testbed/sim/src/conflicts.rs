@@ -112,7 +112,7 @@ impl Simulation {
         {
             self.expect_everywhere(|cluster| {
                 let applies = objects.applies(cluster, one);
-                applies.then_some(()).ok_or_else(|| format!("the repeated {one:?} does not apply"))
+                applies.ok_or_else(|| format!("the repeated {one:?} does not apply"))
             })?;
         }
         self.require(Request::DismissConflicts { network: NETWORK.into() })?;

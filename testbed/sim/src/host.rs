@@ -149,11 +149,8 @@ impl Host {
         }
         self.starts += 1;
         note!(world, self.index, "agent started (start {})", self.starts);
-        let quarantine = if world.is(Mutant::SkipsQuarantine) {
-            Duration::ZERO
-        } else {
-            Duration::from_secs(60)
-        };
+        let quarantine =
+            if world.is(Mutant::SkipsQuarantine) { Duration::ZERO } else { Duration::from_mins(1) };
         let address = address(self.index);
         let config = Config {
             host: HostContext {

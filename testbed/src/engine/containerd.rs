@@ -37,9 +37,7 @@ impl Containerd {
         let config = config.display().to_string();
         let daemon = Daemon::start(&host, "containerd", &["containerd", "--config", &config])?;
         let containerd = Self { host, root, _daemon: daemon };
-        eventually(Duration::from_secs(60), "containerd responds", || {
-            containerd.ctr(&["version"])
-        })?;
+        eventually(Duration::from_mins(1), "containerd responds", || containerd.ctr(&["version"]))?;
         Ok(containerd)
     }
 

@@ -110,7 +110,7 @@ impl Docker {
             .context("cannot start dockerd")?;
         *self.entered() = Some(entered);
         let what = format!("Docker responds on {}", self.host.name());
-        eventually(Duration::from_secs(60), &what, || self.run("version"))
+        eventually(Duration::from_mins(1), &what, || self.run("version"))
             .map(drop)
             .with_context(|| self.log_tail(20))
     }
@@ -123,7 +123,7 @@ impl Docker {
     pub fn stop_daemon(&self, signal: &str) -> anyhow::Result<()> {
         self.host.sh(&format!("kill -{signal} $(cat /run/dockerd.pid); rm -f /run/docker.pid"))?;
         let mut entered = self.entered().take().context("dockerd is not running")?;
-        eventually(Duration::from_secs(60), "dockerd exits", || match entered.try_wait() {
+        eventually(Duration::from_mins(1), "dockerd exits", || match entered.try_wait() {
             Ok(Some(_)) => Ok(()),
             Ok(None) => Err("still running".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -264,7 +264,7 @@ impl Drop for Docker {
             let _ = entered.wait();
         }
         // A cgroup cannot be removed until its last processes have been reaped.
-        let _ = eventually(Duration::from_secs(60), "the cgroups are removed", || {
+        let _ = eventually(Duration::from_mins(1), "the cgroups are removed", || {
             cgroups::remove(|name| name == self.cgroup)
         });
     }

@@ -195,7 +195,7 @@ impl Drop for Podman {
     fn drop(&mut self) {
         self.host.kill_all();
         // A cgroup cannot be removed until its last processes have been reaped.
-        let _ = eventually(Duration::from_secs(60), "the cgroups are removed", || {
+        let _ = eventually(Duration::from_mins(1), "the cgroups are removed", || {
             cgroups::remove(|name| name == self.cgroup)
         });
     }

@@ -56,7 +56,7 @@ fn exchange(
     let mut stream =
         UnixStream::connect(&socket).with_context(|| format!("cannot connect to {socket}"))?;
     // An attach can wait for 60 s before it fails.
-    stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+    stream.set_read_timeout(Some(Duration::from_mins(2)))?;
     let length = body.len();
     write!(
         stream,
@@ -77,5 +77,5 @@ fn exchange(
 
 /// Returns the elements of a JSON array.
 pub fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
+    list.as_array().map_or_default(Vec::as_slice)
 }

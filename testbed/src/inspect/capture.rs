@@ -115,7 +115,7 @@ impl Capture {
 
     /// Waits until tcpdump has written all buffered packets, then stops it.
     fn end(&mut self) -> anyhow::Result<()> {
-        eventually(Duration::from_secs(60), "tcpdump has written all received packets", || {
+        eventually(Duration::from_mins(1), "tcpdump has written all received packets", || {
             let counts = self.settled()?;
             // An incomplete capture cannot prove that a packet was absent.
             anyhow::ensure!(counts.captured + self.early >= counts.received, "{counts:?}");
@@ -130,7 +130,7 @@ impl Capture {
     /// Polls tcpdump's counters until two consecutive readings are equal.
     fn settled(&mut self) -> anyhow::Result<Counts> {
         let mut last = None;
-        poll_every(QUIET_TIME, Duration::from_secs(60), "tcpdump's counters stop changing", || {
+        poll_every(QUIET_TIME, Duration::from_mins(1), "tcpdump's counters stop changing", || {
             let counts = self.counts()?;
             anyhow::ensure!(last.replace(counts) == Some(counts), "{counts:?}");
             Ok(counts)

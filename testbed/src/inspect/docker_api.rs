@@ -85,7 +85,7 @@ impl DockerApi {
     fn open(&self, method: &str, path: &str) -> anyhow::Result<(u16, BufReader<UnixStream>)> {
         let mut stream = UnixStream::connect(&self.socket)
             .with_context(|| format!("cannot connect to {}", self.socket))?;
-        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        stream.set_read_timeout(Some(Duration::from_mins(1)))?;
         stream.write_all(format!("{method} {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let (mut reader, mut head) = (BufReader::new(stream), String::new());
         while !head.ends_with("\r\n\r\n") {

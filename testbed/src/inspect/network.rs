@@ -77,7 +77,7 @@ impl Lab {
             .context("the arguments must start with the network name")?;
         for host in self.hosts() {
             eventually(
-                Duration::from_secs(60),
+                Duration::from_mins(1),
                 &format!("{} has network {name}", host.name()),
                 || host.weft(&format!("network inspect {name}"))?.ok(),
             )?;

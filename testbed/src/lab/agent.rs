@@ -67,7 +67,7 @@ impl Agent {
             .spawn()
             .context("cannot start the agent")?;
 
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         while !received_ready(&ready)? {
             let ended = entered.try_wait()?;
             anyhow::ensure!(
@@ -88,7 +88,7 @@ impl Agent {
             Stop::Killed => "-KILL",
         };
         host.exec(&["kill", signal, &self.pid])?.ok()?;
-        eventually(Duration::from_secs(60), &format!("the agent on {} exits", host.name()), || {
+        eventually(Duration::from_mins(1), &format!("the agent on {} exits", host.name()), || {
             match self.entered.try_wait() {
                 Ok(Some(_)) => Ok(()),
                 Ok(None) => Err(host.log_tail(10)),

@@ -54,4 +54,4 @@ fn address(container: &Container, network: &str) -> anyhow::Result<IpAddr> {
     Ok(container.attach(network, "")?.ip4.context("no IPv4 address")?.into())
 }
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);

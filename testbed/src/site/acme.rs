@@ -43,7 +43,7 @@ impl Acme {
         let fetch_root = format!(
             "cd {dir}; curl -fsS --noproxy '*' --cacert acme.pem -o root.pem https://{ip}:15000/roots/0"
         );
-        eventually(Duration::from_secs(60), "pebble responds", || host.sh(&fetch_root))
+        eventually(Duration::from_mins(1), "pebble responds", || host.sh(&fetch_root))
             .with_context(|| pebble.log())?;
         Ok(Self { host: Arc::clone(host), _daemons: [dns, pebble] })
     }

@@ -29,7 +29,7 @@ impl WebServer {
         let start = |number| start_nginx(container, number);
         let processes = (1..=count).map(start).collect::<anyhow::Result<Vec<_>>>()?;
         eventually(
-            Duration::from_secs(60),
+            Duration::from_mins(1),
             &format!("nginx listens in {}", container.name()),
             || {
                 let sockets = container.sh("ss -4 -tlnH 'sport = 80'")?;

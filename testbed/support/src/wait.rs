@@ -99,7 +99,7 @@ pub mod asynchronous {
     pub async fn eventually(what: &str, condition: impl AsyncFn() -> Result<(), String>) {
         let start = Instant::now();
         loop {
-            let is_last = start.elapsed() > Duration::from_secs(60);
+            let is_last = start.elapsed() > Duration::from_mins(1);
             let Err(state) = condition().await else { return };
             assert!(!is_last, "timed out waiting until {what}\n{state}");
             sleep(super::backoff(start.elapsed())).await;

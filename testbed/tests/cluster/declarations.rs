@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Host, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn declare(host: &Host, network: &str) -> anyhow::Result<()> {
     host.weft(&format!("network create {network}"))?.ok()?;

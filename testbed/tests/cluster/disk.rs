@@ -7,7 +7,7 @@ use weft_testbed::{
     Disk, Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, api_call, eventually,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const GATE: &str = "/run/stalled";
 
 #[test]

@@ -12,7 +12,7 @@ use weft_testbed::{
     eventually, holds_for, pace, poll_every, query, transfer,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]

@@ -16,7 +16,7 @@ use weft_testbed::{
     bulk, eventually, sweep, throughput, transfer,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use anyhow::ensure;
 use socket2::SockRef;
 use weft_testbed::{Lab, Link, Oversize, baseline::Baseline, bulk, eventually, use_cubic};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn link_affects_one_direction_of_one_pair_and_survives_a_reboot() -> anyhow::Result<()> {

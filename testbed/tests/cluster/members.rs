@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_testbed::{Capture, Container, Lab, Stop, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn removed_node_stays_removed() -> anyhow::Result<()> {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Container, Host, Lab, Stop, eventually, holds_for, set_clock};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn cluster_returns_after_400_days() -> anyhow::Result<()> {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Capture, Host, Lab, Pair, Stop, eventually, holds_for};
 
 /// Timeout for the hosts to detect a change.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn address_change_and_blocked_port_are_detected() -> anyhow::Result<()> {

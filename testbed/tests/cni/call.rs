@@ -41,7 +41,7 @@ impl<'a> Call<'a> {
     /// Runs the plugin and returns its exit code and its JSON output, which is `null` if empty.
     pub(crate) fn run(self) -> anyhow::Result<(i32, Value)> {
         let (id, netns) = self.container;
-        let netns = netns.map_or_else(String::new, |name| format!("/run/netns/{name}"));
+        let netns = netns.map_or_default(|name| format!("/run/netns/{name}"));
         let env = [
             ("COMMAND", self.verb),
             ("CONTAINERID", id),

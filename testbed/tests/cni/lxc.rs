@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Lab, eventually, make_image};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn lxc_hooks_attach_and_detach() -> anyhow::Result<()> {

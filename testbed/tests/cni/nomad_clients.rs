@@ -9,7 +9,7 @@ use weft_testbed::{Block, Engine as _, eventually};
 
 use self::cluster::{Cluster, DEPLOY, Task};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const REFERENCE: &str = include_str!("../../../docs/reference/cni.md");
 
 #[test]

@@ -9,7 +9,7 @@ use weft_testbed::{Container, Host, Lab, Stop, eventually, pace};
 
 use crate::{scenario::Scenario, snapshot::recorded_states, stored_state};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Commands on h1 that store the rarer kinds of record, and a tombstone of each kind.
 const RARE_RECORDS: &[&str] = &[

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use serde_json::json;
 use weft_testbed::{Container, Echo, Host, Lab, Upstream, eventually, plugin_call};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Commands that build the cluster's state. Together they use every stored record type.
 const SETUP: &[&str] = &[

@@ -49,4 +49,4 @@ fn exit_statuses_of_side_effects_are_kept() -> anyhow::Result<()> {
     Ok(())
 }
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);

@@ -17,7 +17,7 @@ use weft_testbed::{By, Echo, Host, Lab, eventually, pace, set_clock};
 
 use crate::snapshot::recorded_states;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The time after a recorded agent's start at which its state is opened, in seconds. Certificates,
 /// tombstones and learning policies expire, so the real time would change the meaning.

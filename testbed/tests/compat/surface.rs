@@ -13,7 +13,7 @@ use crate::{
     snapshot::{self, Lines},
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Commands that change nothing, so they can be repeated until the cluster has converged.
 const QUERIES: &[&str] = &[

@@ -15,7 +15,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Container, Daemon, Host, Lab, Stop, WebServer, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Daemon, Docker, Engine as _, Host, Lab, Question, Stop, eventually, query};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The address of the [`Upstream`] servers.
 const UPSTREAM: &str = "10.99.0.12";
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, time::Durat
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Follows the scenario of Docker's networking tutorial. Three of four containers share one
 /// network, and one of the three also shares a second network with the fourth.

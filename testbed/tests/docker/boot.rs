@@ -5,7 +5,7 @@ use std::{fs, os::unix::net::UnixListener, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The agent never reaches the API after the boot, so the result cannot depend on timing.
 #[test]

@@ -5,7 +5,7 @@ use std::{env, fs, path::Path, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Daemon, Docker, Engine as _, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/engines/docker/src/model");
 /// The calls that change nothing.
 const QUERIES: [&str; 4] = ["Activate", ".Get", "OperInfo", "Discover"];

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const SHOP: &str = include_str!("../../../deploy/examples/compose/compose.yaml");
 
 /// The `networks` section of a Compose file that uses an existing network.

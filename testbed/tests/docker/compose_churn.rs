@@ -12,9 +12,9 @@ const CONCURRENCY: usize = 2;
 /// The total number of projects, unless `WEFT_PROJECTS` is set.
 const PROJECTS: usize = 8;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The time for which an agent keeps a network's tombstone.
-const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(60);
+const TOMBSTONE_LIFETIME: Duration = Duration::from_mins(1);
 
 /// Both hosts use the same project names at the same time.
 #[test]

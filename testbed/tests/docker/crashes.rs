@@ -5,7 +5,7 @@ use std::{net::IpAddr, thread, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Lab, PingStream, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {

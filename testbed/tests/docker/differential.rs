@@ -20,7 +20,7 @@ const MANUAL: &str = concat!(
     include_str!("../../../docs/guides/docker.md"),
     include_str!("../../../docs/reference/docker.md")
 );
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn core_scenarios_match_bridge() -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Host, IMAGE, Lab, Stop, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn only_a_crash_is_an_outage() -> anyhow::Result<()> {

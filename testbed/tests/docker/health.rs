@@ -8,7 +8,7 @@ use weft_testbed::{
     Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, api_call, eventually, holds_for,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const ADDRESS: &str = "{{.NetworkSettings.Networks.app.IPAddress}}";
 
 #[test]

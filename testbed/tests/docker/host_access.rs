@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{By, Container, Echo, Lab, bulk, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PORT: u16 = 7000;
 
 #[test]

@@ -12,7 +12,7 @@ use weft_testbed::{
     Container, Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, eventually, holds_for,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A container that records the names that clients send to it, over TCP and in DNS queries.
 struct Server {

@@ -16,7 +16,7 @@ use anyhow::{Context as _, ensure};
 use weft_test_support::server::Server;
 use weft_testbed::{Docker, Engine as _, Host, Lab, Stop, eventually, in_network_namespace};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Each `app` keeps one connection to `db`, which it opens before the audit starts. With `dns`,
 /// Docker's resolver sends its queries from inside the container.

@@ -6,7 +6,7 @@ use std::{env, fs, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn replaced_network_is_repaired() -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Clock, Docker, Engine as _, Host, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The time for which an agent keeps a network after the last Docker daemon has removed it.
 pub(crate) const RELEASE_GRACE: Duration = Duration::from_secs(30);
 

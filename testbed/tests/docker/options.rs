@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, Host, eventually, in_network_namespace};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const CREATE: &str = "network create -d weft --ipam-driver weft";
 
 /// Returns the field `name` of a container's settings on `network`, from `docker inspect`.

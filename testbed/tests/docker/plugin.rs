@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{Clock, Host, Lab, Stop, eventually, plugin_call};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const DOCKER_20: &str = include_str!("../../../agent/tests/engines/docker-20.10.jsonl");
 const DOCKER_26: &str = include_str!("../../../agent/tests/engines/docker-26.1.jsonl");
 
@@ -248,7 +248,7 @@ fn call_sequence_survives_agent_restarts() -> anyhow::Result<()> {
     })?;
     // Docker created the cluster network and was its only user, so the network expires.
     clock.advance(crate::networks::RELEASE_GRACE)?;
-    eventually(Duration::from_secs(60), "the network is removed", || match networks(host)? {
+    eventually(Duration::from_mins(1), "the network is removed", || match networks(host)? {
         0 => Ok(()),
         n => Err(anyhow::anyhow!("{n}")),
     })?;

@@ -12,7 +12,7 @@ use weft_testbed::{
     By, Daemon, Docker, Echo, Engine as _, Lab, Stop, eventually, in_network_namespace,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The port on which the containers listen.
 const TARGET: u16 = 7000;
 const LOCAL_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4=127.0.0.1";

@@ -20,7 +20,7 @@ use weft_testbed::{
 use self::{Client::*, Outcome::*, Target::*};
 
 const GUIDE: &str = include_str!("../../../docs/guides/docker.md");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PORT: u16 = 7000;
 const HOST_V6: &str = "fd98::11";
 

@@ -5,7 +5,7 @@ use std::{fs, net::IpAddr, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, IMAGE, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn name_stays_in_its_project() -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::json;
 use weft_testbed::{By, Daemon, Docker, Echo, Engine as _, Lab, Stop, eventually, plugin_call};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The snap's daemon has its own mount namespace, so the host does not see its sandbox files.
 #[test]

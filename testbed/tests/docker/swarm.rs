@@ -5,9 +5,9 @@ use std::{fs, net::IpAddr, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Docker, Engine as _, IMAGE, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for swarm operations, which are asynchronous and slow.
-const SWARM_TIMEOUT: Duration = Duration::from_secs(60);
+const SWARM_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// In a swarm, Docker allocates the addresses and serves DNS, and weft carries the traffic. The
 /// checks share a lab, because Docker takes seconds to compress the plugin on each host.

@@ -5,7 +5,7 @@ use std::{net::UdpSocket, thread, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Lab, eventually, in_network_namespace};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const TFTP_HELPER: &str = r#"
     table ip helpers {
         ct helper tftp { type "tftp" protocol udp; }

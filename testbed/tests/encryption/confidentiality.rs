@@ -12,7 +12,7 @@ use weft_testbed::{
     transfer,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The data port of queue 0, the only queue in these tests.
 const SEALED_PORT: u16 = 6791;
 

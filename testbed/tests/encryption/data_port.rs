@@ -97,7 +97,7 @@ fn dropped_and_counted(
         pace(Duration::from_micros(200));
     }
     let sent = datagrams.len() as f64;
-    eventually(Duration::from_secs(60), &format!("{what}: {sent} drops are counted"), || {
+    eventually(Duration::from_mins(1), &format!("{what}: {sent} drops are counted"), || {
         let counted = refused(victim)? - before;
         ensure!(counted == sent, "{counted} of {sent} drops were counted");
         Ok(())

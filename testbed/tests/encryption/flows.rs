@@ -51,7 +51,7 @@ fn udp_stays_ordered_across_rekeys() -> anyhow::Result<()> {
     let before = rekeys(lab.host(1))?;
     let there = Sequence::start(&pair.one, &pair.two, pair.far, 1200, MILLISECOND / 4)?;
     let back = Sequence::start(&pair.two, &pair.one, pair.near, 100, MILLISECOND)?;
-    eventually(Duration::from_secs(60), "ten rekeys have happened", || {
+    eventually(Duration::from_mins(1), "ten rekeys have happened", || {
         let taken = rekeys(lab.host(1))? - before;
         ensure!(taken >= 10, "only {taken} rekeys");
         Ok(())

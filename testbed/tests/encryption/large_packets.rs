@@ -258,7 +258,7 @@ fn wide_link() -> Link {
 
 const PORT: u16 = 7000;
 const STREAM_BYTES: usize = 100_000;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 const DROP_MTU_ERRORS: &str = "nft 'table inet strict {
   chain input {

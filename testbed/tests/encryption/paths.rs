@@ -71,7 +71,7 @@ fn keys_are_exchanged_without_direct_path() -> anyhow::Result<()> {
     let three = lab.host(3).container("walrus-three")?;
     let far = three.attach("secret", "")?.ip4.context("no IPv4 address")?;
     two.attach("secret", "")?;
-    two.reaches(&far.to_string(), Duration::from_secs(60))?;
+    two.reaches(&far.to_string(), Duration::from_mins(1))?;
     transfer(&two, &three, far.into(), 1_000_000)?;
     lab.finish();
     Ok(())
@@ -90,20 +90,20 @@ fn full_size_packets_survive_a_path_mtu_drop() -> anyhow::Result<()> {
     let large = |target: &str, payload: &str| {
         pair.one.exec(&["ping", "-n", "-c1", "-W1", "-M", "do", "-s", payload, target])
     };
-    eventually(Duration::from_secs(60), "a full-size ping is answered", || {
+    eventually(Duration::from_mins(1), "a full-size ping is answered", || {
         large(&far, "1390")?.ok()
     })?;
 
     let flow = Flow::start(&pair.one, &pair.two, pair.far, Duration::from_millis(2))?;
     lab.narrow(2, Some(1400))?;
-    eventually(Duration::from_secs(60), "h1 has detected the smaller path MTU", || {
+    eventually(Duration::from_mins(1), "h1 has detected the smaller path MTU", || {
         let mtu = SealingView::read(lab.host(1))?.peer("h2")?.path_mtu;
         ensure!(mtu.is_some_and(|mtu| (1280..=1400).contains(&mtu)), "the path MTU is {mtu:?}");
         Ok(())
     })?;
 
     for (target, payload) in [(&far, "1390"), (&far6, "1370")] {
-        eventually(Duration::from_secs(60), "a full-size ping is answered again", || {
+        eventually(Duration::from_mins(1), "a full-size ping is answered again", || {
             large(target, payload)?.ok()
         })?;
     }
@@ -119,7 +119,7 @@ fn full_size_packets_survive_a_path_mtu_drop() -> anyhow::Result<()> {
 
 pub(crate) fn path_is(host: &Host, peer: &str, kind: &str) -> anyhow::Result<()> {
     let what = format!("{} has a confirmed {kind} path to {peer}", host.name());
-    eventually(Duration::from_secs(60), &what, || {
+    eventually(Duration::from_mins(1), &what, || {
         let view = SealingView::read(host)?.peer(peer)?;
         ensure!(view.path == kind && view.confirmed, "{view:?}");
         Ok(())

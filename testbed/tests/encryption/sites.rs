@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Container, Daemon, Docker, Host, IMAGE, Lab, Stop, eventually};
 
 const GUIDE: &str = "../docs/guides/nat-and-vpns.md";
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn cloud_and_home_hosts_form_full_mesh() -> anyhow::Result<()> {

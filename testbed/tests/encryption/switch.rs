@@ -6,7 +6,7 @@ use std::{fs, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Flow, Host, Lab, Pair, Stop, eventually, transfer};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn new_network_is_encrypted_and_never_falls_back() -> anyhow::Result<()> {

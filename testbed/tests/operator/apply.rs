@@ -5,7 +5,7 @@ use std::{fs, net::TcpListener, thread, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Host, Lab, Ran, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 const SHOP: &str = r#"[network.shop]
 encrypted = true

@@ -5,7 +5,7 @@ use std::{net::TcpListener, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Lab, Link, Oversize, Pair, Upstream, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 #[ignore = "waits for many probes: run `make test-paths`"]

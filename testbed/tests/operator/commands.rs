@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Host, Lab, NetworkView, Stop, api_call, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn commands_that_need_an_issuer_name_one() -> anyhow::Result<()> {
@@ -385,7 +385,7 @@ fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
     join(third, &token)?.refused(1, &["/var/lib/weft"])?;
     second.start_agent()?;
     third.start_agent()?;
-    lab.wait_all_alive(Duration::from_secs(60))?;
+    lab.wait_all_alive(Duration::from_mins(1))?;
     lab.finish();
     Ok(())
 }

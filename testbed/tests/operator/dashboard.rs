@@ -10,7 +10,7 @@ use weft_testbed::{Daemon, Host, Lab, eventually};
 
 use self::browser::Browser;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The tooltips of the map's arrows and boxes, which are also their accessible names.
 const ARROWS: &str = ".link > title";
 const BOXES: &str = ".box > title";

@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 
 /// Time for which a failing command is retried, because a change may not have reached its host yet.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The notes for older releases. Released binaries print this path, so it must not change.
 const OLD_RELEASES: &str = "docs/guides/upgrades-before-0.3.0.md";
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Stop, eventually};
 
 /// The tests of the failure detector and the path prober bound detection times, in virtual time.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 type Act<'a> = &'a dyn Fn() -> anyhow::Result<()>;
 

@@ -5,7 +5,7 @@ use std::{fs, sync::Arc, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Container, Daemon, Host, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn run(host: &Arc<Host>, prefix: &str, name: &str, command: &str) -> anyhow::Result<Container> {
     let pid = host.sh(&format!("{prefix} weft run --network app --name {name} -d -- {command}"))?;

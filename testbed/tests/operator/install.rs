@@ -79,7 +79,7 @@ fn first_steps(given: &Path, install: &str) -> anyhow::Result<()> {
     machines[0].sh("weft run --network newsnet --name app -d -- python3 -m http.server 8080")?;
     let request =
         |name| format!("weft run --network newsnet --name {name} -- curl -fsSm 2 app:8080");
-    eventually(Duration::from_secs(60), "a policy admits traefik", || {
+    eventually(Duration::from_mins(1), "a policy admits traefik", || {
         machines[2].sh(&request("traefik"))
     })?;
     // curl's status 28 is a timeout.
@@ -120,7 +120,7 @@ fn ansible_role_is_idempotent() -> anyhow::Result<()> {
         // Disable SSH connection sharing, whose master process would linger for a minute.
         command.env("ANSIBLE_SSH_ARGS", "-o ControlMaster=no -o UserKnownHostsFile=/dev/null");
         let output = in_network_namespace(&lab.underlay_namespace(), || Ok(command.output()?))?;
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy_owned(output.stdout);
         ensure!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
         Ok(stdout)
     };
@@ -259,7 +259,7 @@ fn rpm_removal_hands_forwarding_back_and_keeps_state() -> anyhow::Result<()> {
     };
     machine.sh(&format!("sysctl -qw net.ipv4.ip_forward=0; {install}"))?;
     machine.sh("weft up; weft network create app; weft expose app")?;
-    eventually(Duration::from_secs(60), "weft enables forwarding", is_restricted)?;
+    eventually(Duration::from_mins(1), "weft enables forwarding", is_restricted)?;
     // No agent runs during this upgrade, so none can undo a change.
     machine.sh(&format!("systemctl stop weft; {install}"))?;
     is_restricted()?;
@@ -269,7 +269,7 @@ fn rpm_removal_hands_forwarding_back_and_keeps_state() -> anyhow::Result<()> {
     ensure!(state == "0\n0", "{state}");
     machine.sh("test ! -e /usr/bin/weft; test -d /var/lib/weft/identity; ip netns | grep weft-")?;
     machine.sh(&format!("{install}; weft up"))?;
-    eventually(Duration::from_secs(60), "weft enables forwarding again", is_restricted)?;
+    eventually(Duration::from_mins(1), "weft enables forwarding again", is_restricted)?;
 
     machine.sh("systemctl stop weft; weft purge; rpm -e weft")?;
     let left =

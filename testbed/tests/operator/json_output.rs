@@ -104,7 +104,7 @@ fn every_command_prints_json() -> anyhow::Result<()> {
     run("uninstall", "--root $DIR/root");
 
     let dashboard = Daemon::start(host, "dashboard", &["weft", "dashboard", "--format", "json"])?;
-    eventually(Duration::from_secs(60), "the dashboard prints its URL as JSON", || {
+    eventually(Duration::from_mins(1), "the dashboard prints its URL as JSON", || {
         let printed: Value = serde_json::from_str(&dashboard.log())?;
         printed["url"].as_str().map(drop).context("no URL")
     })?;
@@ -149,7 +149,7 @@ fn check_json(host: &Host, command: &str, arguments: &str) -> anyhow::Result<()>
 /// to write one man page for each command.
 fn installed_commands(host: &Host) -> anyhow::Result<BTreeSet<String>> {
     let pages = host.sh(&format!("ls {}/root/usr/local/share/man/man1", host.dir().display()))?;
-    let names = || pages.lines().filter_map(|page| page.strip_prefix("weft-")?.strip_suffix(".1"));
+    let names = || pages.lines().filter_map(|page| page.strip_circumfix("weft-", ".1"));
     let is_leaf = |name: &&str| !names().any(|other| other.starts_with(&format!("{name}-")));
     Ok(names().filter(is_leaf).map(str::to_owned).collect())
 }

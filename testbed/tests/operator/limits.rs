@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Container, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn usage_is_exported_and_reported_before_the_limit() -> anyhow::Result<()> {

@@ -15,7 +15,7 @@ use weft_testbed::{
     Block, Docker, Engine as _, IMAGE, Lab, eventually, in_network_namespace, pace,
 };
 
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_mins(1);
 const PORT: u16 = 8080;
 /// The prefixes of the two networks' addresses.
 const OLD: &str = "10.40.";

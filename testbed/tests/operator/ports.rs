@@ -6,7 +6,7 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use weft_testbed::{Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn commands_name_the_ports_of_other_hosts() -> anyhow::Result<()> {

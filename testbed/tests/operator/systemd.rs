@@ -11,7 +11,7 @@ use std::{env, fs, path::PathBuf, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Machine, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Boots a system on each host, with `weft` and `busybox` in /root.
 fn boot(lab: &Lab) -> anyhow::Result<Vec<Machine>> {

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn names_and_ids_resolve_alike_in_every_command() -> anyhow::Result<()> {

@@ -7,7 +7,7 @@ use weft_testbed::{
     Attachment, Capture, Container, Lab, NetworkView, Pinger, eventually, transfer,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn networks_are_connected_and_isolated() -> anyhow::Result<()> {

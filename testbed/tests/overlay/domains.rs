@@ -11,7 +11,7 @@ use weft_testbed::{
     Container, DnsReply, Lab, Question, Stop, Upstream, eventually, in_network_namespace, query,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const SERVFAIL: u8 = 2;
 const NXDOMAIN: u8 = 3;
 /// The name that [`Upstream`] puts between every name and its addresses.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use weft_testbed::{Lab, Lan, NetworkView, Stop, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for namespace cleanup, which the kernel serialises across the whole machine.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {

@@ -25,7 +25,7 @@ use self::{
     site::{Member, NETWORK, OUTSIDE, Path, Route, Site, UNUSED_NAME, host_of},
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The wait for responses while a change may still be on its way to the kernel.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 const MIN_ROUNDS: usize = 8;

@@ -5,7 +5,7 @@ use std::{env, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Engine as _, IMAGE, Lab, Podman, eventually, make_image};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PAGE: &str = "Welcome to nginx!";
 
 #[test]

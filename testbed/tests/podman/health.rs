@@ -7,7 +7,7 @@ use serde_json::Value;
 use weft_testbed::{Engine as _, Host, Lab, Podman, eventually};
 
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Without systemd, Podman has no timer for health checks, so weft runs them at its own interval.
 const CHECK: &str = "--health-interval disable --health-cmd";
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use weft_testbed::{DockerApi, Engine as _, IMAGE, Lab, Podman, eventually};
 
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn labels_apply_from_the_first_packet() -> anyhow::Result<()> {

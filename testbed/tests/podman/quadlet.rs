@@ -59,7 +59,7 @@ fn quadlet_units_connect_across_hosts() -> anyhow::Result<()> {
         "weft policy deny app --to role=db
          podman run -d --network container:web --label role=db localhost/{IMAGE} sleep 1d"
     ))?;
-    eventually(std::time::Duration::from_secs(60), "the policy applies", || {
+    eventually(std::time::Duration::from_mins(1), "the policy applies", || {
         reached().err().context("it does not")
     })?;
     only_a_crash_is_reported(&one)?;

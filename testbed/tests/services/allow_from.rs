@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{By, Echo, Lab, Stop, eventually, holds_for, in_network_namespace};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The time after which a connection counts as dropped.
 const SILENCE: Duration = Duration::from_millis(250);
 const PORT: u16 = 8080;

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{By, Echo, Lab, eventually, in_network_namespace};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn restriction_wins_and_remedies_clear_the_findings() -> anyhow::Result<()> {

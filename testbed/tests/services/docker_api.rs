@@ -6,7 +6,7 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use weft_testbed::{Clock, Daemon, Docker, DockerApi, Engine as _, Lab, Podman, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const DIRECTORY: &str = "/run/weft/docker-api/app";
 
 #[test]

@@ -20,7 +20,7 @@ use weft_testbed::{
     pace,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PORT: u16 = 7000;
 
 #[test]

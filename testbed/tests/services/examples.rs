@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Daemon, Host, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
 fn web_example_balances_from_every_host() -> anyhow::Result<()> {
@@ -142,7 +142,7 @@ fn commands(path: &Path) -> anyhow::Result<Vec<String>> {
 }
 
 fn get(from: &Host, url: &str) -> anyhow::Result<String> {
-    let address = url.strip_prefix("http://").and_then(|rest| rest.strip_suffix('/'));
+    let address = url.strip_circumfix("http://", '/');
     let address = address.context("the URL has no host and port")?.parse()?;
     let mut stream = from.inside(|| Ok(TcpStream::connect_timeout(&address, TIMEOUT)?))?;
     stream.set_read_timeout(Some(TIMEOUT))?;

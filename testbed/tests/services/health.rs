@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use weft_test_support::server::Server;
 use weft_testbed::{By, Container, Echo, Host, Lab, Stop, api_call, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PORT: u16 = 7000;
 /// The probe interval and the probe timeout, in milliseconds. No probe here runs into the timeout.
 /// The checker's own tests measure detection times, in virtual time.

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Answer, By, Container, Echo, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The port on which the containers listen. `PORT` is the published port on the hosts.
 const TARGET: u16 = 7000;
 const PORT: u16 = 8080;

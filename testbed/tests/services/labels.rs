@@ -10,7 +10,7 @@ use std::{
 use anyhow::ensure;
 use weft_testbed::{By, Container, Echo, Lab, Stop, api_call, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const LABELS: &str = "--service web --label weft.publish=8080:7000 --label weft.check=tcp:7000 \
                       --label weft.check.interval=200ms --label weft.check.timeout=30s";
 

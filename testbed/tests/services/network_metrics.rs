@@ -5,7 +5,7 @@ use std::{fs, net::TcpListener, time::Duration};
 use anyhow::ensure;
 use weft_testbed::{Container, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const LISTENER: &str = "10.40.0.1:9480";
 
 #[test]

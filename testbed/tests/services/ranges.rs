@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Answer, By, Container, Echo, Host, Lab, Stop, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn serve(container: &Container, ports: &[u16]) -> anyhow::Result<Vec<Echo>> {
     ports.iter().map(|port| Echo::start(container, *port)).collect()

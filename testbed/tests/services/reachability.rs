@@ -13,7 +13,7 @@ use weft_testbed::{
     By, Container, DockerApi, Echo, Lab, Stop, eventually, holds_for, in_network_namespace,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PORT: u16 = 7000;
 const PUBLISHED_PORT: u16 = 8080;
 const VIP: [u8; 4] = [10, 40, 0, 100];

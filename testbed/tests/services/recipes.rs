@@ -18,7 +18,7 @@ use weft_testbed::{
 
 use crate::{examples::example, tutorial::block_with};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Replaces the replica `$old` by hand, as the guide to health checks describes.
 const REPLACE: &str = "docker compose up -d --no-recreate --scale web=2 --wait web

@@ -8,7 +8,7 @@ use weft_testbed::{
     Daemon, Docker, Engine as _, Host, IMAGE, Lab, current_program, eventually, pace,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const SOCKETS: [&str; 2] = ["/run/docker.sock", "/run/weft/docker-api/app/docker.sock"];
 const SERVER: &str =
     "mkdir -p /www; echo >/www/index.html; httpd -p 8080 -h /www; httpd -f -h /www";

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Answer, By, Container, Echo, Lab, Stop, eventually, holds_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The directory in which an agent caches the records of its peers.
 const PEER_CACHE: &str = "/var/lib/weft/peer-cache";
 /// The port on which the containers listen.

@@ -40,7 +40,7 @@ pub struct Flow {
 
 impl Flows {
     /// How long the kernel keeps a flow after its last attempt.
-    pub const RETENTION: Duration = Duration::from_secs(3600);
+    pub const RETENTION: Duration = Duration::from_hours(1);
     /// The maximum number of flows in one set. There are separate sets for each address family,
     /// for egress, and for allowed flows.
     pub const CAPACITY: u32 = 4096;

@@ -3,7 +3,7 @@
 #![expect(unsafe_code, reason = "libc has no wrapper for bpf(2)")]
 
 use std::{
-    io,
+    assert_matches, io,
     mem::{MaybeUninit, zeroed},
     os::fd::{AsRawFd, FromRawFd as _, OwnedFd, RawFd},
 };
@@ -182,7 +182,7 @@ impl Map {
         value: Option<&mut V>,
     ) -> io::Result<()> {
         let MapSpec { kind, key_bytes, value_bytes, .. } = self.spec;
-        assert!(matches!(kind, BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_ARRAY));
+        assert_matches!(kind, BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_ARRAY);
         assert_eq!(size_of::<K>(), key_bytes as usize);
         assert!(value.is_none() || size_of::<V>() == value_bytes as usize);
         // SAFETY: the key and the value are plain data of the sizes that the map was created with.
@@ -268,7 +268,7 @@ impl AsRawFd for Map {
 
 /// Opens the program or map with an id.
 fn by_id(command: bpf_cmd, id: u32) -> io::Result<OwnedFd> {
-    assert!(matches!(command, bpf_cmd::BPF_PROG_GET_FD_BY_ID | bpf_cmd::BPF_MAP_GET_FD_BY_ID));
+    assert_matches!(command, bpf_cmd::BPF_PROG_GET_FD_BY_ID | bpf_cmd::BPF_MAP_GET_FD_BY_ID);
     // SAFETY: these commands take no pointers, and return a new descriptor.
     unsafe { open(command, |attr| attr.__bindgen_anon_6.__bindgen_anon_1.start_id = id) }
 }

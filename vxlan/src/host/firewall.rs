@@ -224,5 +224,5 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, KernelE
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(failed(format!("{} ({})", stderr.trim(), output.status)));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }

@@ -350,7 +350,7 @@ pub(crate) const MAX_HOST_CHECKS: usize = 1024;
 /// Interval between checks for traffic and for underlay changes. Without a change, interface MTUs
 /// are reread at the longer interval below.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
 /// The time for which a host counts as active after traffic was sent to it.
 const ACTIVE_WINDOW: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(200);

@@ -282,7 +282,7 @@ impl PublishedPorts {
 /// such rules, or they cannot be read.
 pub fn published_targets(host: &Namespace) -> BTreeMap<HostPort, SocketAddr> {
     let read = |mut nft| ActualRules::read(&mut nft, &[TABLE].into(), |_| true);
-    Nft::open(host).and_then(read).map(|held| table::ports(&held)).unwrap_or_default()
+    Nft::open(host).and_then(read).map_or_default(|held| table::ports(&held))
 }
 
 /// The DNAT target of each published host port.

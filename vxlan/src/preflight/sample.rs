@@ -123,7 +123,7 @@ pub(super) fn services() -> NetworkBalance {
         (Frontend { ip: ipv4(VIP), protocol, port: Some(PORT) }, Arc::new(pool))
     };
 
-    let kinds = [(Protocol::Tcp, None), (Protocol::Udp, Some(Duration::from_secs(60)))];
+    let kinds = [(Protocol::Tcp, None), (Protocol::Udp, Some(Duration::from_mins(1)))];
     NetworkBalance {
         gateway_mac: MacAddr::for_gateway(id()),
         gateways: ips(GATEWAY).collect_tree(),

@@ -82,7 +82,7 @@ impl Default for Config {
                 reason: "the agent was started with encryption disabled".into(),
             }),
             seed: 0x7765_6674,
-            claims_last: Duration::from_secs(60),
+            claims_last: Duration::from_mins(1),
             connection_limit: limits::default_connection_limit(),
         }
     }

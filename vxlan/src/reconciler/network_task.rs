@@ -581,4 +581,4 @@ const SWEEP_AFTER_NETWORK_CHANGE: Duration = Duration::from_secs(1);
 /// Delay from a failure to the next conntrack sweep, so that the tables are retried first.
 const SWEEP_AFTER_FAILURE: Duration = Duration::from_secs(2);
 /// The conntrack sweep delay for a network without services, which is effectively infinite.
-const SWEEP_DISABLED: Duration = Duration::from_secs(365 * 24 * 3600);
+const SWEEP_DISABLED: Duration = Duration::from_hours(365 * 24);

@@ -99,7 +99,7 @@ impl Schedule {
     pub(crate) fn take_due(&mut self, interval: Duration) -> (Wake, RereadScope) {
         let now = Instant::now();
         let events = self.pending_events.take_if(|events| events.due <= now);
-        let scope = events.map(|events| events.scope).unwrap_or_default();
+        let scope = events.map_or_default(|events| events.scope);
         if now < self.resync {
             return (Wake::KernelChanged, scope);
         }
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn further_failures_do_not_postpone_the_retry() {
-        let mut schedule = Schedule::new(Duration::from_secs(7200));
+        let mut schedule = Schedule::new(Duration::from_hours(2));
         schedule.failures = 7;
         let retry = schedule.fail();
         assert_eq!([schedule.fail(), schedule.next()], [retry; 2]);

@@ -299,7 +299,7 @@ mod tests {
                     })
                     .collect(),
                 spread: if random { Spread::Random } else { Spread::Hash },
-                affinity: keep.then_some(Duration::from_secs(60)),
+                affinity: keep.then_some(Duration::from_mins(1)),
                 source: Source::Snat,
             });
         let frontend = (0..4u8, any::<bool>()).prop_map(|(n, port)| Frontend {
@@ -341,7 +341,7 @@ mod tests {
             let (ip, node) = (IpAddr::from([10, 1, 0, n]), NodeId::from([1; 16]));
             (EndpointId::from([n; 16]), Backend { ip, port: None, weight: 1, node, local: true })
         };
-        for affinity in [None, Some(Duration::from_secs(60))] {
+        for affinity in [None, Some(Duration::from_mins(1))] {
             let size = |count| {
                 let pool = Pool {
                     service: "turn".parse().unwrap(),

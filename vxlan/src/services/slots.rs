@@ -195,8 +195,8 @@ mod tests {
     fn class_ranges_do_not_overlap() {
         let classes: Vec<_> = Class::all().collect();
         assert_eq!(classes.len(), 2 * SIZES.len() - 1);
-        for pair in classes.windows(2) {
-            assert!(pair[0].first + pair[0].size <= pair[1].first, "{pair:?}");
+        for [class, next] in classes.array_windows() {
+            assert!(class.first + class.size <= next.first, "{class:?} overlaps {next:?}");
         }
         assert_eq!(Class::of(Spread::Random, 1), Class::of(Spread::Hash, 1));
         assert_ne!(Class::of(Spread::Random, 61), Class::of(Spread::Hash, 61));

@@ -121,7 +121,7 @@ fn local_backends(frontend: Frontend, pool: &Pool) -> impl Iterator<Item = Socke
 const IDLE_TIME: Duration = Duration::from_secs(2);
 const RECHECK_TIME: Duration = Duration::from_secs(10);
 /// The time for which the regular sweeps look for a former backend's flows.
-const MEMORY: Duration = Duration::from_secs(600);
+const MEMORY: Duration = Duration::from_mins(10);
 
 #[cfg(test)]
 mod tests {

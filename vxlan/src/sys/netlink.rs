@@ -113,7 +113,7 @@ pub(crate) fn decode<T: NetlinkDeserializable>(message: Message<'_>) -> Option<T
 /// An error from an rtnetlink request.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    #[error("the kernel returned {errno}{}", text.as_ref().map(|t| format!(" ({t})")).unwrap_or_default())]
+    #[error("the kernel returned {errno}{}", text.as_ref().map_or_default(|t| format!(" ({t})")))]
     Refused { errno: Errno, text: Option<String> },
     #[error("netlink request timed out after {} s", TIMEOUT.as_secs())]
     Unanswered,

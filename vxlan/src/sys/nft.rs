@@ -253,7 +253,7 @@ pub(crate) fn changed_table(notification: &Message<'_>) -> Option<String> {
         return None;
     }
     // Every object type has its table's name at the attribute number of `NFTA_TABLE_NAME`.
-    Some(attribute(body(notification), NFTA_TABLE_NAME).map(text).unwrap_or_default())
+    Some(attribute(body(notification), NFTA_TABLE_NAME).map_or_default(text))
 }
 
 /// Extracts the `nft` comment from a rule's user data.

@@ -65,7 +65,7 @@ pub(crate) fn attempt(namespace: &Namespace, command: &str) -> Result<String, St
         })
         .unwrap();
     let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text).into_owned();
+    let text = String::from_utf8_lossy_owned(text);
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 

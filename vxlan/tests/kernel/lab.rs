@@ -165,7 +165,7 @@ impl StoppedHost {
 }
 
 /// A resync interval longer than any test, so that repairs must be triggered by notifications.
-const NEVER: Duration = Duration::from_secs(600);
+const NEVER: Duration = Duration::from_mins(10);
 
 impl Host {
     pub(crate) fn start(stopped: StoppedHost) -> Self {
@@ -254,7 +254,7 @@ impl Host {
     /// Changes the desired state.
     pub(crate) fn desire(&self, change: impl FnOnce(&mut Desired)) {
         self.desired.send_modify(|desired| {
-            let mut next = desired.take().map(Arc::unwrap_or_clone).unwrap_or_default();
+            let mut next = desired.take().map_or_default(Arc::unwrap_or_clone);
             change(&mut next);
             *desired = Some(Arc::new(next));
         });

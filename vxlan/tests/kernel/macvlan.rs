@@ -1,6 +1,6 @@
 //! Tests of macvlan networks.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{assert_matches, collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use weft_model::{InterfaceName, MacvlanMode};
 use weft_vxlan::{
@@ -348,7 +348,7 @@ fn vlan_parent_is_created_if_supported() {
             lan.carry(Some("eth0.50"), MacvlanMode::Bridge, None);
             let sandbox = lab.namespace("sandbox1");
             let refused = lan.host.plane.attach(lan.spec(1, &sandbox)).await.unwrap_err();
-            assert!(matches!(refused, AttachError::Parent(ParentError::NoVlans { .. })));
+            assert_matches!(refused, AttachError::Parent(ParentError::NoVlans { .. }));
             assert_eq!(run(&sandbox, "ip -o link").lines().count(), 1);
             assert_eq!(links(), before);
             return;

@@ -26,7 +26,7 @@ fn policy(net: &Net) -> NetworkPolicy {
 async fn recorded(host: &Host, net: &Net) -> Vec<String> {
     let Flows { mut flows, unrecorded } = host.plane.flows(net.id(), false).await.unwrap().recorded;
     assert_eq!(unrecorded, 0);
-    assert!(flows.iter().all(|flow| !flow.egress && flow.idle < Duration::from_secs(600)));
+    assert!(flows.iter().all(|flow| !flow.egress && flow.idle < Duration::from_mins(10)));
     flows.sort();
     let lines = flows.iter().map(|it| {
         let (verdict, policy) =

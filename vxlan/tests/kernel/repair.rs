@@ -151,7 +151,7 @@ fn new_underlay_interface_is_not_drift() {
         run(&one.namespace, "ip link add eth1 type veth peer name eth2");
         run(&one.namespace, "ip addr add 198.51.100.1/24 dev eth1");
         eventually("the rules follow the interface", async || {
-            (rules().applied > before.applied).then_some(()).ok_or_else(|| format!("{:?}", rules()))
+            (rules().applied > before.applied).ok_or_else(|| format!("{:?}", rules()))
         })
         .await;
         assert_eq!(rules().drift, before.drift);

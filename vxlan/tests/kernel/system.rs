@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use weft_vxlan::{
     Underlay, UnderlayChanges, UnderlayError, advertise_address, probe, probe_unless_restarted,
     successor,
@@ -75,7 +77,7 @@ fn preflight_reports_missing_nft() {
 fn underlay_is_detected_from_routes() {
     in_lab(async |lab| {
         let host = lab.namespace("host");
-        assert!(matches!(advertise_address(&host), Err(UnderlayError::NoAddress)));
+        assert_matches!(advertise_address(&host), Err(UnderlayError::NoAddress));
         for command in [
             "ip link add eth0 type veth peer name far0",
             "ip link set far0 up",
@@ -97,7 +99,7 @@ fn underlay_is_detected_from_routes() {
         let routes: Vec<_> = underlay.routes.iter().map(ToString::to_string).collect();
         assert_eq!(routes, ["10.0.0.0/8", "192.0.2.0/24", "198.51.100.0/24", "2001:db8::/64"]);
         let elsewhere = Underlay::of("192.0.2.99".parse().unwrap(), &[], &host);
-        assert!(matches!(elsewhere, Err(UnderlayError::NoSuchAddress { .. })));
+        assert_matches!(elsewhere, Err(UnderlayError::NoSuchAddress { .. }));
 
         // The MTU comes from the egress interface towards the peers, not from the VTEP's interface.
         run(&host, "ip addr add 203.0.113.7/32 dev lo");

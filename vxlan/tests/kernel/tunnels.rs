@@ -67,7 +67,7 @@ impl LabTunnel {
 
     fn meet(&self, other: &Host, secret: &[u8; 32], role: Role) {
         let Self { handle, underlay, .. } = other.tunnel.as_ref().unwrap();
-        let root = Arc::new(Root::new(secret, role, Instant::now() + Duration::from_secs(3600)));
+        let root = Arc::new(Root::new(secret, role, Instant::now() + Duration::from_hours(1)));
         self.members.send_modify(|members| {
             let peers = &mut Arc::make_mut(members).peers;
             let peer = peers.entry(node(other.n)).or_insert_with(|| Peer {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_model::{Endpoint, EndpointId, Label, NetworkId};
 
 /// The time for which a host keeps a flow after it was last seen.
-pub const FLOW_HISTORY: Duration = Duration::from_secs(7 * 86_400);
+pub const FLOW_HISTORY: Duration = Duration::from_hours(7 * 24);
 
 /// The flows that hosts have observed: the response to `GET /v1/flows`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema, Serialize)]

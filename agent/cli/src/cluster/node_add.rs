@@ -144,7 +144,7 @@ impl Add {
         Destinations::remember(node.id, target);
 
         let peer = await_alive(agent, target, &node).await?;
-        let rtt = peer.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms")).unwrap_or_default();
+        let rtt = peer.rtt_ms.map_or_default(|ms| format!(", RTT {ms:.1} ms"));
         writeln!(out, "{}: joined the cluster at {}{rtt}", peer.name, peer.address)?;
         Ok(peer)
     }

@@ -116,7 +116,7 @@ fn containers(status: &NetworkStatus, nodes: &[NodeStatus]) -> Value {
 fn address(endpoint: &EndpointStatus, family: Family) -> String {
     let mut addresses = endpoint.addresses.iter();
     let found = addresses.find(|net| Family::of(net.addr()) == family);
-    found.map(ToString::to_string).unwrap_or_default()
+    found.map_or_default(ToString::to_string)
 }
 
 fn options(network: &Network) -> BTreeMap<&'static str, String> {
@@ -155,7 +155,7 @@ fn services(status: &NetworkStatus, nodes: &[NodeStatus]) -> Value {
     let mut services: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for endpoint in &status.endpoints {
         let node = nodes.iter().find(|node| node.id == endpoint.node_id);
-        let service = endpoint.service.as_ref().map(ToString::to_string).unwrap_or_default();
+        let service = endpoint.service.as_ref().map_or_default(ToString::to_string);
         services.entry(service).or_default().push(json!({
             "Name": endpoint.name,
             "EndpointID": endpoint.id,

@@ -102,7 +102,7 @@ fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>)
 
 /// Parses an IPv4 address, or an IPv6 address in brackets.
 fn host_address(text: &str) -> Result<IpAddr, String> {
-    match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+    match text.strip_circumfix('[', ']') {
         Some(v6) => address(v6),
         None if text.contains(':') => Err(format!("an IPv6 address needs brackets: [{text}]")),
         None => address(text),
@@ -149,7 +149,7 @@ mod tests {
         let shown = |request: PortRequest| {
             let ip = request.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
             let host = request.host_port.map_or_else(|| "?".into(), |port| port.to_string());
-            let last = request.host_port_last.map_or_else(String::new, |last| format!("-{last}"));
+            let last = request.host_port_last.map_or_default(|last| format!("-{last}"));
             format!("{ip} {host}{last} {}/{}", request.container_port, request.protocol)
         };
         port_requests(text).map(|requests| requests.into_iter().map(shown).collect())

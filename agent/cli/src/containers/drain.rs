@@ -250,4 +250,4 @@ pub(crate) async fn stopping(
 }
 
 /// The time for which the agent waits for Docker to stop one container.
-const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+const STOP_TIMEOUT: Duration = Duration::from_mins(5);

@@ -64,7 +64,7 @@ impl HostPorts {
 
     /// Returns the ports of `endpoint`, or `None` if its host has not responded.
     pub(super) fn of(&self, endpoint: &EndpointStatus) -> Option<&[PublishedPort]> {
-        let ports = self.by_endpoint.get(&endpoint.id).map(Vec::as_slice).unwrap_or_default();
+        let ports = self.by_endpoint.get(&endpoint.id).map_or_default(Vec::as_slice);
         self.known.contains(&endpoint.node_id).then_some(ports)
     }
 

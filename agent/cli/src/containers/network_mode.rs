@@ -39,7 +39,7 @@ impl NetworkAttachment {
                 (network, priority)
             }
         };
-        let network = network.strip_prefix("name=").unwrap_or(network).to_owned();
+        let network = network.trim_prefix("name=").to_owned();
         Ok(Self { network, gateway_priority })
     }
 }

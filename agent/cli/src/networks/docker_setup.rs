@@ -122,7 +122,7 @@ fn write_plugin(dir: &Path) -> anyhow::Result<()> {
 
     // Ignore the exit status: ldd fails on a static binary, which needs no libraries.
     let ldd_output = match Command::new("ldd").arg(&program).output() {
-        Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+        Ok(output) => String::from_utf8_lossy_owned(output.stdout),
         Err(_) => String::new(),
     };
     for library in ldd_output.split_whitespace().filter(|word| word.starts_with('/')) {

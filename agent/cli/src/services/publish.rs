@@ -145,7 +145,7 @@ impl Publish {
         // declared service, which takes over the ports from the labels.
         let before = agent.service(&self.service, network).await.ok();
         let is_labelled = before.as_ref().is_some_and(|before| before.from_labels);
-        let old_ports = before.map(|before| before.published.clone()).unwrap_or_default();
+        let old_ports = before.map_or_default(|before| before.published.clone());
 
         let change = Change::PublishPort {
             network: self.network.clone(),

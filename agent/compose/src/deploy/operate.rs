@@ -52,7 +52,7 @@ use crate::{
 };
 
 /// The time for which a command waits for a lock, or for a container to work again.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The options that select a project and reach its hosts.
 #[derive(Args, Debug)]

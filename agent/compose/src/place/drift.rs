@@ -123,7 +123,7 @@ pub(crate) fn missing_override(project: &Project, state: &HostState) -> Option<A
 
 /// Returns the problem of an override that Compose does not load.
 pub(crate) fn not_loaded(program: &Program, files: &Files) -> Advice {
-    let name = files.placed.as_ref().map(|file| file.path.to_string_lossy()).unwrap_or_default();
+    let name = files.placed.as_ref().map_or_default(|file| file.path.to_string_lossy());
     let cause = match files.hiding_file() {
         Some(hiding) => format!("Compose loads {} instead of {name}", hiding.display()),
         None => format!("Compose does not load {name} after the project's files"),

@@ -148,8 +148,7 @@ impl<'a> Layout<'a> {
 
     /// Returns the writable single files that Git has, or had when their services were separated.
     fn project_files(&self) -> BTreeSet<&'a str> {
-        let separated =
-            Record::parse(self.earlier).map(|record| record.shared_files).unwrap_or_default();
+        let separated = Record::parse(self.earlier).map_or_default(|record| record.shared_files);
         let writable = self.project.writable_paths();
 
         let mut files = BTreeSet::new();

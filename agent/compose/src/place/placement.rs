@@ -481,7 +481,7 @@ fn empty_record(
     earlier: &Earlier,
     foreign: &[&Host],
 ) -> anyhow::Result<Record> {
-    let mut hosts = earlier.record.as_ref().map(|record| record.hosts.clone()).unwrap_or_default();
+    let mut hosts = earlier.record.as_ref().map_or_default(|record| record.hosts.clone());
     hosts.extend(layout.state.hosts.iter().map(|host| (host.id, host.name.clone())));
 
     Ok(Record {

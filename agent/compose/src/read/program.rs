@@ -202,8 +202,7 @@ impl Program {
         command.arg("--project-directory").arg(directory);
         let image = probe.output(command, &["config", "--images"])?;
 
-        let separator =
-            image.trim().strip_prefix("probe").and_then(|end| end.strip_suffix("probe"));
+        let separator = image.trim().strip_circumfix("probe", "probe");
         let separator = separator.context("cannot read how Compose names the project's images")?;
         Ok(self.separator.get_or_init(|| separator.into()))
     }

@@ -285,7 +285,7 @@ impl<'a> Planner<'a> {
 
     /// Plans an update of the network's settings, if they differ from those in the file.
     fn settings(&mut self, entry: &NetworkEntry, existing: Option<&Existing>) {
-        let from = existing.map(|existing| existing.settings.clone()).unwrap_or_default();
+        let from = existing.map_or_default(|existing| existing.settings.clone());
         // Reset an omitted setting only if this file owns the network, because other files may list
         // the network just to declare services on it.
         let is_owner = existing.is_none_or(|existing| self.owns(&existing.network.labels));

@@ -535,7 +535,7 @@ impl View<'_> {
         Arc::new(Pool {
             service: service.name.clone(),
             backends: self.backends(service, candidates, family, port),
-            spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+            spread: definition.map_or_default(|definition| definition.spread),
             affinity: affinity(definition.and_then(|definition| definition.affinity)),
             source,
         })

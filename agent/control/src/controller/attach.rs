@@ -382,7 +382,7 @@ impl Controller {
         // endpoint that replaces an orphan keeps the orphan's addresses, unless the request names
         // other addresses.
         let orphan = self.state().endpoints.orphans.get(&id);
-        let orphan_ips = orphan.map_or_else(Vec::new, |orphan| orphan.ips.clone());
+        let orphan_ips = orphan.map_or_default(|orphan| orphan.ips.clone());
         // Allocate only the addresses that Docker names, because it configures no others.
         let is_chosen_by_engine =
             matches!(request.sandbox, Sandbox::Engine(_)) && !request.addresses.is_empty();

@@ -229,7 +229,7 @@ impl Controller {
     /// Returns the gateways of the endpoint's network, for the families in which the endpoint has
     /// an address.
     fn gateways_of(&self, local: &LocalEndpoint) -> Vec<IpAddr> {
-        let mut gateways = self.endpoint_network(local).map_or_else(Vec::new, gateway_ips);
+        let mut gateways = self.endpoint_network(local).map_or_default(gateway_ips);
         gateways.retain(|gateway| local.endpoint.ips().any(|ip| ip.is_ipv4() == gateway.is_ipv4()));
         gateways
     }

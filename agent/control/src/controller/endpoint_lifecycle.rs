@@ -438,7 +438,7 @@ impl Controller {
         let network = self.endpoint_network(local);
         let siblings: Vec<_> = self.state().endpoints.in_sandbox(&endpoint.sandbox).collect();
         let route = self.default_route(local, &siblings);
-        let gateways = network.map_or_else(Vec::new, gateway_ips);
+        let gateways = network.map_or_default(gateway_ips);
 
         let spec = AttachSpec {
             network: endpoint.network,
@@ -447,7 +447,7 @@ impl Controller {
             ifname: local.ifname.clone(),
             mac: endpoint.mac,
             addresses: endpoint.ips().map(|ip| with_prefix_len(ip, network)).collect(),
-            gateways: route.as_ref().map_or_else(Vec::new, |route| route.gateways.clone()),
+            gateways: route.as_ref().map_or_default(|route| route.gateways.clone()),
             mtu: None,
         };
 

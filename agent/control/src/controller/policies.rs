@@ -252,7 +252,7 @@ fn name_of(network: &Network, policy: &Policy, owner: Option<&Label>) -> Result<
     let text = serde_json::to_vec(policy).expect("a policy serialises to JSON");
     let digest = network.id.digest(&text);
     let digits: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
-    let owner = owner.map(|owner| format!("-{owner}")).unwrap_or_default();
+    let owner = owner.map_or_default(|owner| format!("-{owner}"));
     let name = match policy.target {
         PolicyTarget::Learning { until } => format!("learn-{digits}-until-{until}"),
         PolicyTarget::Containers(_) | PolicyTarget::Outside(_) => {

@@ -151,7 +151,7 @@ impl Controller {
         let mut ports_cleared = false;
         for change in mem::take(&mut self.requests.port_changes) {
             let local = self.state().endpoints.get(change.endpoint);
-            let ports = local.map_or_else(Vec::new, |local| local.ports.clone());
+            let ports = local.map_or_default(|local| local.ports.clone());
             // Check the kernel only once the change is on disk, because the desired state does not
             // include it earlier.
             let progress = match self.outputs.services() {

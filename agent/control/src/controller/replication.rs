@@ -276,7 +276,7 @@ impl<'a> Selection<'a> {
         stored: Option<&'s ByName<T>>,
         received: Vec<(&Revised<T>, bool)>,
     ) -> Cow<'s, ByName<T>> {
-        let mut records = stored.map(Cow::Borrowed).unwrap_or_default();
+        let mut records = stored.map_or_default(Cow::Borrowed);
         let mut unwanted = Vec::new();
         for (record, is_wanted) in received {
             let local = stored.and_then(|stored| stored.get(&record.name));

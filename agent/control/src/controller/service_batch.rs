@@ -101,7 +101,7 @@ impl Controller {
         let change = changed(current.as_ref(), order, &network).ok()??;
         check(&change.service, &change.vip, &network).ok()?;
 
-        let before = current.map(|service| service.published).unwrap_or_default();
+        let before = current.map_or_default(|service| service.published);
         let new_ports = ports_to_scan(&change.service, &before);
         Some(Preview { network, change, new_ports })
     }

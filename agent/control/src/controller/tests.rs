@@ -19,7 +19,7 @@ mod settings;
 mod stopped_agents;
 mod successors;
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use weft_desired::{Attached, Desired, DesiredServices};
 use weft_ipam::Timing;
@@ -403,7 +403,7 @@ fn attach_waits_longer_for_reachable_block_owner() {
         let mut lab = Lab::new();
         let others = Builder::default().node(2).network(2, &app);
         lab.others = ClusterView::clone(&others.change(2, |it| it.liveness = liveness).view());
-        lab.uptime += Duration::from_secs(60);
+        lab.uptime += Duration::from_mins(1);
         lab.publish(Vec::new());
         assert!(lab.attach("web").is_none());
         lab.uptime += deadline - Duration::from_secs(1);
@@ -540,7 +540,7 @@ fn port_request_completes_when_kernel_applies_it() {
         network.applied = applied;
     }
     lab.step(Event::DataPlane(Arc::new(status)));
-    assert!(matches!(lab.answers.get(&9), Some(Ok(Answer::Ports(ports))) if ports.len() == 1));
+    assert_matches!(lab.answers.get(&9), Some(Ok(Answer::Ports(ports))) if ports.len() == 1);
 }
 
 #[test]
@@ -606,7 +606,7 @@ fn transient_network_is_removed_when_unused_and_revived() {
     lab.others = ClusterView::clone(&others.endpoint(2, &defined, "db", &ip).view());
     lab.publish(Vec::new());
     assert!(network(&lab).is_some() && lab.disk.networks.removed.is_empty());
-    assert!(matches!(&lab.records[&Key::Network(id)], Record::Network(NetworkRecord::Defined(_))));
+    assert_matches!(&lab.records[&Key::Network(id)], Record::Network(NetworkRecord::Defined(_)));
 
     lab.others = ClusterView { removed: Arc::new([node_id(2)].into()), ..ClusterView::default() };
     lab.publish(Vec::new());

@@ -331,7 +331,7 @@ impl DnsBuilder<'_> {
     /// Builds the contents of `network`, reusing whatever is still valid in the cache `before`.
     fn rebuild(&self, network: &Network, mut before: Option<CachedNames>) -> Rebuilt {
         let mut endpoints =
-            before.as_mut().map(|before| mem::take(&mut before.endpoints)).unwrap_or_default();
+            before.as_mut().map_or_default(|before| mem::take(&mut before.endpoints));
         let contents = self.contents(network.id, &mut endpoints);
         let reused = before.and_then(|before| before.into_index_of(network, &contents));
         Rebuilt { endpoints, contents, reused }

@@ -90,7 +90,7 @@ impl<T: Definition> Edit<T> {
         let fresh = || Registers::empty(History { created: revision, ..History::default() });
         let mut registers = before.map_or_else(fresh, Registers::of);
 
-        let old = before.map(|before| fields_of(&before.state)).unwrap_or_default();
+        let old = before.map_or_default(|before| fields_of(&before.state));
         let new = fields_of(&self.state);
 
         let mut written = written_fields(&old, &new, self.confirmed, &registers);

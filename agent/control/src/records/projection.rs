@@ -277,8 +277,7 @@ fn shorten_reasons(checks: &mut BTreeMap<Label, CheckResult>) {
         if let CheckResult::Unhealthy(reason) = result
             && reason.len() > limit
         {
-            let end = (0..=limit).rfind(|end| reason.is_char_boundary(*end));
-            reason.replace_range(end.unwrap_or(0).., "…");
+            reason.replace_range(reason.floor_char_boundary(limit).., "…");
         }
     }
 }

@@ -106,7 +106,7 @@ mod tests {
         };
         tokio::select! {
             () = task.run(known, sender, CancellationToken::new()) => panic!("the task has ended"),
-            released = time::timeout(Duration::from_secs(60), release) => drop(released.unwrap().unwrap()),
+            released = time::timeout(Duration::from_mins(1), release) => drop(released.unwrap().unwrap()),
         }
     }
 }

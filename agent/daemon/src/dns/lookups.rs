@@ -33,7 +33,7 @@ const MAX_RESOLVED: usize = 512;
 const MAX_ALIASES: usize = 128;
 /// The maximum number of records of all exited containers together.
 const MAX_EXITED_RECORDS: usize = 16_384;
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The lookups of this host's containers. Clones share the same records.
 #[derive(Clone, Debug, Default)]

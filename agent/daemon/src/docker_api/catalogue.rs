@@ -32,7 +32,7 @@ use super::{
 
 /// The number and age of past events that are kept for subscribers.
 const MAX_EVENTS: usize = 1024;
-const MAX_EVENT_AGE: Duration = Duration::from_secs(60);
+const MAX_EVENT_AGE: Duration = Duration::from_mins(1);
 /// The time for which a container that left the list can still be inspected by its ID.
 const INSPECTION_GRACE: Duration = Duration::from_secs(5);
 

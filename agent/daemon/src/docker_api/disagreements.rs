@@ -16,7 +16,7 @@ use crate::findings::{Found, found};
 
 /// How long a disagreement must stay unchanged before it is reported. Until then, it is assumed to
 /// be a deployment in progress.
-const DEPLOYMENT_PAUSE: Duration = Duration::from_secs(120);
+const DEPLOYMENT_PAUSE: Duration = Duration::from_mins(2);
 
 /// The disagreements in one network, by the name of the Traefik object.
 #[derive(Default)]

@@ -119,8 +119,8 @@ pub(super) fn is_network(network: &Network, text: &str) -> bool {
 /// Returns whether a name filter, which Docker treats as a regular expression, is literal text
 /// with optional anchors and dots.
 fn is_plain(pattern: &str) -> bool {
-    let text = pattern.strip_prefix('^').unwrap_or(pattern);
-    let text = text.strip_suffix('$').unwrap_or(text);
+    let text = pattern.trim_prefix('^');
+    let text = text.trim_suffix('$');
     text.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c))
 }
 

@@ -150,7 +150,7 @@ const MAX_ROOTS_PER_PEER: usize = 6;
 /// The time for which a session ID is remembered after its root key is discarded. It is long
 /// because a wrong clock can make an open connection look closed for a while. If the ID were
 /// forgotten by the time the connection reappears, its key would be derived a second time.
-const SPENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
+const SPENT_RETENTION: Duration = Duration::from_hours(24);
 
 #[cfg(test)]
 mod tests {
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
     use weft_control::fixture::node_id;
 
-    const LONG: Duration = Duration::from_secs(86_400);
+    const LONG: Duration = Duration::from_hours(24);
 
     fn root(n: u8, role: Role, expires: Instant) -> Root {
         Root::new(&[n; 32], role, expires)

@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn members_compare_roots_by_pointer() {
-        let expires = Instant::now() + Duration::from_secs(60);
+        let expires = Instant::now() + Duration::from_mins(1);
         let root = || Arc::new(Root::new(&[1; 32], Role::Dialler, expires));
         let members = |roots: &[Arc<Root>], fault: Option<&str>| {
             let peer = Peer {

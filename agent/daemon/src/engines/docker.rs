@@ -326,7 +326,7 @@ impl Docker {
 /// them before its first pass, or that pass would remove their rules.
 pub(crate) fn stored_egress_sources(state_dir: &Path) -> EgressSources {
     // Ignore an unreadable registry here, because `Docker::start` reports it.
-    registry::open(state_dir).map(|(_, registry)| registry.egress_sources()).unwrap_or_default()
+    registry::open(state_dir).map_or_default(|(_, registry)| registry.egress_sources())
 }
 
 fn remove(socket: &Path) {

@@ -73,7 +73,7 @@ async fn delete_unless_in_engine(
     docker: Option<&docker::Handle>,
     candidates: Vec<(NetworkId, Label)>,
 ) {
-    let of_docker = docker.map(docker::Handle::bound).unwrap_or_default();
+    let of_docker = docker.map_or_default(docker::Handle::bound);
     let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN_NETWORK_DIR))).await;
     // If Podman's directory is unreadable, its networks may still exist, so delete nothing.
     let Ok(Ok(of_podman)) = of_podman else { return };

@@ -97,6 +97,8 @@ pub enum StateLockError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -113,7 +115,7 @@ mod tests {
     async fn new_agent_waits_for_exiting_agent() {
         let dir = tempfile::tempdir().unwrap();
         let first = StateLock::take(dir.path()).unwrap();
-        assert!(matches!(StateLock::wait(dir.path()).await, Err(StateLockError::InUse { .. })));
+        assert_matches!(StateLock::wait(dir.path()).await, Err(StateLockError::InUse { .. }));
         let exit = async {
             sleep(LOCK_TIMEOUT / 2).await;
             drop(first);

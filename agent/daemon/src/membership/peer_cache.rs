@@ -167,7 +167,7 @@ mod tests {
         };
         tokio::select! {
             () = task => panic!("stopped"),
-            result = time::timeout(Duration::from_secs(60), reported) => result.unwrap(),
+            result = time::timeout(Duration::from_mins(1), reported) => result.unwrap(),
         }
     }
 }

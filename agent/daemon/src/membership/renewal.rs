@@ -24,7 +24,7 @@ use crate::host::clock;
 /// The interval between validity checks. It is short because the clock can be changed at any time.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before a refused renewal is retried, and between warnings.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_mins(1);
 
 /// The reason why no certificate was obtained.
 #[derive(Debug, thiserror::Error)]

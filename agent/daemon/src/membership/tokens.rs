@@ -17,7 +17,7 @@ use weft_model::Chain;
 
 /// The maximum number of nodes that one token can admit.
 const MAX_USES: u32 = 1000;
-const MAX_TTL: Duration = Duration::from_secs(30 * 86_400);
+const MAX_TTL: Duration = Duration::from_hours(30 * 24);
 /// The maximum number of seed addresses in a token.
 const SEEDS: usize = 3;
 

@@ -66,7 +66,7 @@ fn sandbox_of(snapshot: &Snapshot, id: EndpointId) -> Result<Namespace, Refusal>
 
 /// Formats a port as URL query parameters.
 fn in_query(port: Option<Port>) -> String {
-    port.map_or_else(String::new, |(protocol, port)| format!("&port={port}&protocol={protocol}"))
+    port.map_or_default(|(protocol, port)| format!("&port={port}&protocol={protocol}"))
 }
 
 /// Formats a duration in milliseconds, such as `0.21 ms`.

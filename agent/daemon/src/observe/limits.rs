@@ -36,7 +36,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The usage, as a percentage of the limit, from which a resource is reported.
 const WARNING_PERCENT: u64 = 80;
 /// The time for which an overflow of a neighbour table is reported.
-const OVERFLOW_WINDOW: Duration = Duration::from_secs(300);
+const OVERFLOW_WINDOW: Duration = Duration::from_mins(5);
 
 /// A limited resource.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

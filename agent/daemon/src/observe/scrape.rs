@@ -307,7 +307,7 @@ fn decoded(text: &str) -> String {
             rest = after;
         }
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 fn hex(digit: u8) -> Option<u8> {

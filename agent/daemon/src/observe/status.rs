@@ -420,7 +420,7 @@ fn endpoint_status(
             // name that it assigns.
             .filter(|local| !matches!(local.sandbox, Sandbox::Engine(_)))
             .and_then(|local| local.ifname.clone()),
-        ports: local.map_or_else(Vec::new, |local| local.ports.clone()),
+        ports: local.map_or_default(|local| local.ports.clone()),
         reachable: alive,
         draining: snapshot
             .cluster

@@ -144,6 +144,6 @@ async fn ask_node(
             Refusal::missing(format!("{node} is this node; request /v1/{path} directly")).into()
         );
     }
-    let query = query.map_or_else(String::new, |query| format!("?{query}"));
+    let query = query.map_or_default(|query| format!("?{query}"));
     Ok(Json(api.diagnosis.read(&snapshot, member.id, &format!("/v1/{path}{query}")).await?))
 }

@@ -308,6 +308,8 @@ pub fn scraped_ports(labels: &Labels) -> Option<BTreeSet<u16>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use weft_control::fixture::network;
 
     use super::*;
@@ -369,7 +371,7 @@ mod tests {
         ] {
             let (name, service) = ("c1".parse().unwrap(), service.map(|it| it.parse().unwrap()));
             let found = stable_selector(&name, service.as_ref(), &labels(given));
-            assert_eq!(found.map(|it| it.to_string()).unwrap_or_default(), expected);
+            assert_eq!(found.map_or_default(|it| it.to_string()), expected);
         }
     }
 
@@ -407,7 +409,7 @@ mod tests {
             normalise(&mut given);
             assert_eq!(given[key], value);
             let found = invalid(&given, &network(1, "app"));
-            assert!(matches!(&found[..], [(own, why)] if *own == key && why.contains(reason)));
+            assert_matches!(&found[..], [(own, why)] if *own == key && why.contains(reason));
         }
     }
 

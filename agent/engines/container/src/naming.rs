@@ -110,7 +110,7 @@ impl<'a> DeclaredService<'a> {
             return Some(Self { name: full_name, project: None, prefixed_name: None });
         };
 
-        let name = full_name.strip_prefix(&format!("{stack}_")).unwrap_or(full_name);
+        let name = full_name.trim_prefix(&format!("{stack}_"));
         Some(Self { name, project: Some(stack), prefixed_name: Some(full_name) })
     }
 

@@ -67,7 +67,7 @@ impl Spec {
         let line = self.container_create_command.as_slice();
         // Leave out the container's own command at the end, which may have a `--dns` option of its
         // own.
-        let words = line.strip_suffix(self.command.as_slice()).unwrap_or(line);
+        let words = line.trim_suffix(self.command.as_slice());
         let values = words.iter().enumerate().filter_map(|(at, word)| match word.as_str() {
             "--dns" => words.get(at + 1).map(String::as_str),
             word => word.strip_prefix("--dns="),

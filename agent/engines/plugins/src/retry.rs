@@ -10,7 +10,7 @@ use weft_docker::answers::{RETRY_INTERVAL, RETRY_WINDOW};
 use super::network_config::DesiredNetworkError;
 
 /// The total timeout of one plugin call.
-pub(super) const DEADLINE: Duration = Duration::from_secs(120);
+pub(super) const DEADLINE: Duration = Duration::from_mins(2);
 
 /// Classifies errors as transient, and so worth retrying, or permanent.
 pub(super) trait Transient {

@@ -17,7 +17,7 @@ use super::programs::Programs;
 
 pub(crate) const REPOSITORY: &str = "weft.invalid/host-tools";
 /// The age at which an image without a container is taken for the remains of a killed login.
-const MAX_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_AGE: Duration = Duration::from_hours(24);
 
 #[derive(Default)]
 pub(crate) struct ToolsImage {

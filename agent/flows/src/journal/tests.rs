@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use weft_api::types::FLOW_HISTORY;
 use weft_control::fixture::network;
 use weft_desired::{Flow, Verdict};
@@ -60,7 +62,7 @@ fn egress_has_its_domains_and_published_backends() {
     let entries = scene.entries();
     let expected = ["192.0.2.1 8080 1/0", "a.example.com 80 1/1", "b.example.com 80 1/1"];
     assert_eq!(entries[..3], expected.map(|rest| format!("shop-app-1 {rest}")));
-    assert!(matches!(&entries[3..], [one] if one.contains("shop-db-") && one.ends_with(" 80 1/0")));
+    assert_matches!(&entries[3..], [one] if one.contains("shop-db-") && one.ends_with(" 80 1/0"));
 }
 
 #[test]

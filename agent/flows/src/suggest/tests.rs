@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use weft_api::types::{Flow, FlowVerdict, SuggestedPolicy};
@@ -126,7 +128,7 @@ fn names_that_change_with_each_run_are_reported() {
     let suggestion =
         suggest(&snapshot.cluster, &[&network(1, "app")], &report, &Default::default());
     assert_eq!(suggestion.generated_names, ["quirky_turing".parse::<Label>().unwrap()]);
-    assert!(matches!(&suggestion.omitted[..], [one] if one.reason.contains("Nomad")));
+    assert_matches!(&suggestion.omitted[..], [one] if one.reason.contains("Nomad"));
 }
 
 #[test]

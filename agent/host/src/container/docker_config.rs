@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn file_that_changed_after_the_start_proves_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, hour) = (directory.path().join("daemon.json"), Duration::from_secs(3600));
+        let (path, hour) = (directory.path().join("daemon.json"), Duration::from_hours(1));
         let started = start_time(Path::new("/proc/self")).unwrap();
         let read = |since| read_unchanged(&path, since).map_err(|error| error.kind());
         assert_eq!(read(started + hour), Err(io::ErrorKind::NotFound));

@@ -300,6 +300,6 @@ impl<'a> View<'a> {
 
 /// Returns the name in the key of `<name>` or `tasks.<name>`.
 fn short_name(key: &str) -> Option<Label> {
-    let name = key.strip_suffix(".tasks").unwrap_or(key);
+    let name = key.trim_suffix(".tasks");
     if name.contains('.') { None } else { name.parse().ok() }
 }

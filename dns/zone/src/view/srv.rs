@@ -64,7 +64,7 @@ impl<'a> View<'a> {
     /// service's key is `shop.web`, and its name is `web`. The `.tasks` suffix is optional. Returns
     /// `None` if the client can see no such service.
     fn backends(&self, key: &str) -> Option<(&'a NetworkNames, Vec<&'a Backend>)> {
-        let service_key = key.strip_suffix(".tasks").unwrap_or(key);
+        let service_key = key.trim_suffix(".tasks");
         let tasks_key = format!("{service_key}.tasks");
         let selection = match self.source(&tasks_key, Search::ClusterOnly) {
             Some(Source::Entries(selection)) => selection,

@@ -1,6 +1,6 @@
 //! Tests for address allocation and its errors.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{assert_matches, collections::BTreeSet, net::IpAddr};
 
 use crate::cluster::{Cluster, TIMING, network, node_id};
 use weft_ipam::{Ask, Ipam, Refusal, RestoreError, View};
@@ -14,7 +14,7 @@ fn owner_allocates_without_peers() {
     let ips: BTreeSet<IpAddr> = (0..253).map(|_| cluster.allocate(0, ANY).unwrap().ip).collect();
     assert_eq!(ips.len(), 253);
     assert!(cluster.allocate(0, Ask::Any(Family::V6)).is_ok());
-    assert!(matches!(cluster.allocate(0, ANY), Err(Refusal::Exhausted(_))));
+    assert_matches!(cluster.allocate(0, ANY), Err(Refusal::Exhausted(_)));
 }
 
 #[test]
@@ -487,7 +487,7 @@ fn records_are_published_only_after_save() {
     assert_eq!(back.leases().map(|lease| lease.grant).collect::<Vec<_>>(), [grant]);
     let state = serde_json::from_str(&file).unwrap();
     let foreign = Ipam::restore(ipam.network().clone(), node_id(1), TIMING, state);
-    assert!(matches!(foreign, Err(RestoreError::Node { .. })));
+    assert_matches!(foreign, Err(RestoreError::Node { .. }));
 }
 
 #[test]

@@ -14,9 +14,9 @@ use weft_model::{
 };
 
 pub(crate) const TIMING: Timing = Timing {
-    quarantine: Duration::from_secs(60),
-    idle: Duration::from_secs(120),
-    request_timeout: Duration::from_secs(600),
+    quarantine: Duration::from_mins(1),
+    idle: Duration::from_mins(2),
+    request_timeout: Duration::from_mins(10),
 };
 
 pub(crate) fn node_id(place: usize) -> NodeId {

@@ -1,7 +1,7 @@
 //! Clusters in which the blocks run out before the addresses do. All nodes share one view, so that
 //! the tests scale to the largest cluster.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{assert_matches, collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use weft_ipam::{Ask, Ipam, Layout, Refusal, View, accepts, is_starved};
 use weft_model::{AddressGrant, EndpointId, Family, Network, NodeId};
@@ -23,7 +23,7 @@ fn nodes_without_a_block_can_use_every_address() {
     let mut crowd = Crowd::new("10.32.0.0/26", 40);
     assert_eq!(crowd.start((0..40).collect()), []);
     assert_eq!(crowd.start(vec![39; 21]), []);
-    assert!(matches!(crowd.start(vec![39])[..], [Refusal::Exhausted(_)]));
+    assert_matches!(crowd.start(vec![39])[..], [Refusal::Exhausted(_)]);
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn small_cluster_reports_a_node_without_blocks() {
     let (ip, (_, endpoint, _)) = crowd.running.iter().nth(3).map(|(ip, it)| (*ip, *it)).unwrap();
     crowd.machines[0].release(endpoint, crowd.now);
     crowd.running.remove(&ip);
-    assert!(matches!(crowd.start(vec![1])[..], [Refusal::Exhausted(_)]));
+    assert_matches!(crowd.start(vec![1])[..], [Refusal::Exhausted(_)]);
     assert_eq!([0, 1].map(|place| is_starved(&crowd, place)), [false, true]);
 }
 

@@ -1,6 +1,7 @@
 //! Tests for fixed addresses that move between nodes.
 
 use std::{
+    assert_matches,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
@@ -159,9 +160,9 @@ fn fixed_address_error_names_unreachable_node() {
         refusal
     };
     let lender = away(0);
-    assert!(matches!(lender, Refusal::LenderUnreachable { node, .. } if node == node_id(0)));
+    assert_matches!(lender, Refusal::LenderUnreachable { node, .. } if node == node_id(0));
     let holder = away(1);
-    assert!(matches!(holder, Refusal::HolderUnreachable { node, .. } if node == node_id(1)));
+    assert_matches!(holder, Refusal::HolderUnreachable { node, .. } if node == node_id(1));
     for refusal in [lender, holder] {
         assert!(
             refusal.may_pass() && refusal.to_string().contains("choose another address"),

@@ -116,7 +116,7 @@ fn add(selector: &mut Selector, condition: &str) -> Result<(), String> {
         Some(("", _)) => Err("a label has no key".into()),
         Some((key, value)) => {
             // Accept `KEY==VALUE` too.
-            let value = value.strip_prefix('=').unwrap_or(value);
+            let value = value.trim_prefix('=');
             add_label(selector, &decode(key.trim_end())?, decode(value.trim_start())?)
         }
     }

@@ -174,7 +174,7 @@ fn take_ranges(labels: &mut Labels) -> Vec<Cidr> {
 /// Unknown labels stay in the selectors, where they match no container.
 fn decode_narrowly(stored: StoredForm, ranges: Vec<Cidr>) -> Policy {
     let StoredForm { action, from, mut to, ports } = stored;
-    let port_ranges = to.labels.remove(PORTS).map(|text| readable_items(&text)).unwrap_or_default();
+    let port_ranges = to.labels.remove(PORTS).map_or_default(|text| readable_items(&text));
     let ports = PolicyPorts::new(ports, port_ranges);
 
     let target = if let Some(Ok(until)) = to.labels.get(LEARN).map(|text| text.parse()) {

@@ -52,7 +52,7 @@ fn unsigned_value_is_rejected_even_from_its_writer() {
 
 #[test]
 fn missed_tombstone_triggers_refetch() {
-    let (now, grace) = (Instant::now(), Duration::from_secs(60));
+    let (now, grace) = (Instant::now(), Duration::from_mins(1));
     let mut own = OwnRecords::new(1, 0, Arc::new(Unsigned), [].into()).0;
     let mut writer = Replica::new(node(1), Arc::new(Unsigned));
     let mut reader = Replica::new(node(2), Arc::new(Unsigned));

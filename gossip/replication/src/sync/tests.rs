@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -44,7 +46,7 @@ proptest! {
 #[test]
 fn non_ascii_key_is_rejected() {
     let operations = [node(), value("é", 1)].concat();
-    assert!(matches!(Sync::decode(&ack(&[&operations])), Err(SyncError::Key(_))));
+    assert_matches!(Sync::decode(&ack(&[&operations])), Err(SyncError::Key(_)));
 }
 
 #[test]
@@ -54,7 +56,7 @@ fn huge_or_unordered_version_is_rejected() {
         [node(), value("a", 9), value("b", 9)].concat(),
         [node(), value("a", 9), [&[LAST_VERSION][..], &8u64.to_le_bytes()].concat()].concat(),
     ] {
-        assert!(matches!(Sync::decode(&ack(&[&operations])), Err(SyncError::Version(_))));
+        assert_matches!(Sync::decode(&ack(&[&operations])), Err(SyncError::Version(_)));
     }
 }
 
@@ -69,7 +71,7 @@ fn delta_decompression_bomb_is_rejected() {
     }
     message.push(END);
     assert!(message.len() < 128 << 10);
-    assert!(matches!(Sync::decode(&message), Err(SyncError::TooLong)));
+    assert_matches!(Sync::decode(&message), Err(SyncError::TooLong));
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl Relay {
             listen_addr: address(RELAY),
             seed_nodes: vec![address(one).to_string(), address(other).to_string()],
             failure_detector_config: FailureDetectorConfig::default(),
-            marked_for_deletion_grace_period: Duration::from_secs(900),
+            marked_for_deletion_grace_period: Duration::from_mins(15),
             catchup_callback: None,
             extra_liveness_predicate: None,
         };

@@ -93,7 +93,7 @@ fn deletion_converges_after_tombstone_expiry() {
     cluster.network.isolate([address(3)]);
     cluster.publish(1, vec![(key, None)]);
     // Outlast the tombstone retention time, so that node 3 never receives the tombstone.
-    cluster.run(Duration::from_secs(40 * 60));
+    cluster.run(Duration::from_mins(40));
     let (endpoint, record) = endpoint(1, 7, 1);
     cluster.publish(1, vec![(endpoint, Some(record))]);
     assert!(cluster.view(3).members[&node(1)].networks.contains_key(&network(1)));
@@ -110,11 +110,11 @@ fn suspect_is_kept_until_forgotten() {
     assert!(matches!(refused, Err(Alive(_))), "{refused:?}");
 
     let records = cluster.crash(3);
-    cluster.run(Duration::from_secs(3600));
+    cluster.run(Duration::from_hours(1));
     assert!(has_endpoint(&cluster.view(1), 3, 1, 7));
     cluster.forget(1, 3).unwrap();
     assert_eq!(liveness(&cluster.view(1), 3), None);
-    cluster.run(Duration::from_secs(60));
+    cluster.run(Duration::from_mins(1));
     assert_eq!(liveness(&cluster.view(1), 3), None, "peers must not reintroduce a forgotten node");
     assert_eq!(liveness(&cluster.view(2), 3), Some(Liveness::Suspect));
 
@@ -144,7 +144,7 @@ fn dead_member_is_forgotten_after_a_day() {
     cluster.crash(2);
     cluster.run(Duration::from_secs(24 * 3600 - 60));
     assert_eq!(liveness(&cluster.view(1), 2), Some(Liveness::Suspect));
-    cluster.run(Duration::from_secs(120));
+    cluster.run(Duration::from_mins(2));
     assert_eq!(liveness(&cluster.view(1), 2), None);
 }
 
@@ -168,7 +168,7 @@ fn idle_cluster_keeps_same_view() {
     cluster.start(5, [(Key::Node, node_record(5))].into());
     cluster.converge(Duration::from_secs(5));
     let before = cluster.view(1);
-    cluster.run(Duration::from_secs(120));
+    cluster.run(Duration::from_mins(2));
     assert!(std::sync::Arc::ptr_eq(&before, &cluster.view(1)));
 }
 
@@ -214,7 +214,7 @@ fn stale_disk_is_detected_after_long_isolation() {
         let records = cluster.crash(n);
         cluster.network.isolate([address(n)]);
         cluster.start(n, records);
-        cluster.run(Duration::from_secs(60));
+        cluster.run(Duration::from_mins(1));
         cluster.set_mark(n, 1200);
         cluster.network.heal();
         cluster.run(Duration::from_secs(5));

@@ -11,7 +11,7 @@ fn indirectly_connected_nodes_stay_alive() {
             let mut cluster = Cluster::of(size, seed);
             cluster.network.set_loss(loss);
             cluster.cut(1, 2);
-            let end = cluster.now + Duration::from_secs(120);
+            let end = cluster.now + Duration::from_mins(2);
             while cluster.now < end {
                 cluster.run(Duration::from_millis(50));
                 for (at, of) in [(1, 2), (2, 1)] {

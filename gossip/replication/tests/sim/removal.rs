@@ -18,7 +18,7 @@ fn removed_node_never_returns() {
     // The removed node keeps publishing, and peers must ignore its records.
     let (key, record) = endpoint(1, 8, 2);
     cluster.publish(5, vec![(key, Some(record))]);
-    cluster.run(Duration::from_secs(60));
+    cluster.run(Duration::from_mins(1));
     assert_eq!(pending_removal(&cluster, 1..=4, 5), None);
     for n in 1..=4 {
         let kept: Vec<_> = cluster.statements(n);

@@ -169,7 +169,7 @@ cat /proc/mounts
 "#;
 
 const MAX_GROWTH: f64 = 1.3;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY: Duration = Duration::from_millis(200);
 /// The time in which the agents finish the work of the last cycles.
 const AFTERMATH: Duration = Duration::from_secs(10);

@@ -110,7 +110,7 @@ impl<'a> Fleet<'a> {
 
     /// Waits until host `index` sees all hosts alive.
     pub(super) fn wait_until_whole(&self, index: u8) -> anyhow::Result<()> {
-        eventually(Duration::from_secs(900), &format!("h{index} sees all nodes alive"), || {
+        eventually(Duration::from_mins(15), &format!("h{index} sees all nodes alive"), || {
             let nodes = call(self.host(index), "GET", "nodes", &Value::Null)?;
             let nodes = nodes.as_array().context("the response is not a list")?;
             let alive = nodes.iter().filter(|node| node["state"] == "alive").count();

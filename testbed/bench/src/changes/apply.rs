@@ -12,7 +12,7 @@ const ROUNDS: usize = 5;
 const MAX_RATIO: f64 = 12.0;
 const SMALL: Size = Size { services: 30, policies: 100 };
 const LARGE: Size = Size { services: 300, policies: 1000 };
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The time in which the agents finish the work that follows a command.
 const AFTERMATH: Duration = Duration::from_secs(2);
 

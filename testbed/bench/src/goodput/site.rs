@@ -145,4 +145,4 @@ const NARROW_MTU_BYTES: u16 = 1400;
 const WIREGUARD_OVERHEAD_BYTES: u16 = 80;
 const PORT: u16 = 5000;
 const SETUP_RTT: Duration = Duration::from_millis(20);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);

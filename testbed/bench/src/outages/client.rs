@@ -136,4 +136,4 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const DELAYED: Duration = Duration::from_secs(1);
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(3);

@@ -140,4 +140,4 @@ const SERVICES: [Service; 2] = [
     Service { name: "one", hosts: &[FAILING_HOST] },
     Service { name: "three", hosts: &[2, 3, FAILING_HOST] },
 ];
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);

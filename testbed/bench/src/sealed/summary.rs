@@ -93,13 +93,13 @@ impl Series {
         table.set_header(head);
         table.column_iter_mut().skip(1).for_each(|c| c.set_cell_alignment(CellAlignment::Right));
         let [vxlan, sealed] = [Contender::Vxlan, Contender::Sealed].map(|row| self.rate(load, row));
-        let times = |ratio: Option<f64>| ratio.map_or_else(String::new, |x| format!("{x:.2} ×"));
+        let times = |ratio: Option<f64>| ratio.map_or_default(|x| format!("{x:.2} ×"));
         for (&row, runs) in self.runs.get(&load).into_iter().flatten() {
             let rates: Vec<f64> = runs.iter().map(|run| run.rate).collect();
             let middle = percentile(&rates, 50.0);
             table.add_row([
                 row.to_string(),
-                self.mtus_bytes.get(&row).map_or_else(String::new, u16::to_string),
+                self.mtus_bytes.get(&row).map_or_default(u16::to_string),
                 format!("{middle:.2}"),
                 format!("{:.2}", percentile(&rates, 0.0)),
                 format!("{:.2}", percentile(&rates, 100.0)),

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::harness::outcome::{Failure, Outcome};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns a run with a proxy and a backend on each host, beside a second project.
 pub(super) fn script() -> Script {

@@ -81,4 +81,4 @@ fn await_single_replica(site: &Site<'_>) -> Outcome {
 }
 
 const OUTAGE: Filter = Filter("outage");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);

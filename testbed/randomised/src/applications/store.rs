@@ -13,8 +13,8 @@ use super::{
 };
 use crate::harness::outcome::{Failure, Outcome};
 
-const QUIET_TIME: Duration = Duration::from_secs(60);
-const TIMEOUT: Duration = Duration::from_secs(120);
+const QUIET_TIME: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns a run in which another project must lose no request meanwhile.
 pub(super) fn script() -> Script {

@@ -336,4 +336,4 @@ const DOCKER_OPTIONS: [&str; 3] = [
 ];
 /// The time for which a lock-down observes the traffic. Every pool renews its connections in it.
 const AUDIT_TIME: Duration = Duration::from_secs(15);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);

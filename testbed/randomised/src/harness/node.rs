@@ -92,7 +92,7 @@ impl Node {
     }
 
     pub(crate) fn netns(&self) -> Netns {
-        locked(&self.state).namespace.as_ref().map(Netns::of).unwrap_or_default()
+        locked(&self.state).namespace.as_ref().map_or_default(Netns::of)
     }
 
     pub(crate) fn get(&self, path: &str) -> Outcome<Value> {

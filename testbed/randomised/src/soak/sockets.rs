@@ -119,7 +119,7 @@ pub(super) fn readable<'a>(
 }
 
 /// The time for which a TCP connection survives an outage.
-pub(super) const TCP_TIMEOUT: Duration = Duration::from_secs(900);
+pub(super) const TCP_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// The addresses of two clients outside the cluster. The first also has a server, for egress and DNS.
 pub(super) const OUTSIDE: [IpAddr; 2] =

@@ -115,7 +115,7 @@ impl World {
     }
 
     pub(super) fn netns(&self, container: &Container) -> Netns {
-        locked(&self.sandboxes).get(&container.uid).map(|it| it.server.netns()).unwrap_or_default()
+        locked(&self.sandboxes).get(&container.uid).map_or_default(|it| it.server.netns())
     }
 
     /// Performs an operation or a fault.

@@ -93,7 +93,7 @@ fn running_network_is_encrypted_for_good() -> anyhow::Result<()> {
 
     // Unlike the shop's network, the blog's has no service or policy that would keep it.
     dockers[0].compose("blog", &project(&lab), "down")?;
-    pace(Duration::from_secs(60));
+    pace(Duration::from_mins(1));
     dockers[1].compose("blog", &project(&lab), "up -d web")?;
     ensure!(is_encrypted(lab.host(2), "blog_default")?);
     host.weft("status --all --wait 60s")?.ok()?;

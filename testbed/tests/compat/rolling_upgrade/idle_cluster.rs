@@ -9,7 +9,7 @@ use super::{TIMEOUT, install};
 
 const HOSTS: u8 = 12;
 /// Long enough for every path to become idle, and then to get several probes.
-const IDLE: Duration = Duration::from_secs(120);
+const IDLE: Duration = Duration::from_mins(2);
 
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]

@@ -49,7 +49,7 @@ const SETUP: [&str; 7] = [
 const FAULTS: [(&str, u32); 6] =
     [("fail", 9), ("kill", 9), ("HUP", 3), ("INT", 3), ("TERM", 3), ("power", 1)];
 /// The time within which a dead host's locks must end.
-const LOCK_LIFETIME: Duration = Duration::from_secs(120);
+const LOCK_LIFETIME: Duration = Duration::from_mins(2);
 /// The test fails unless it has disturbed a step of each kind.
 const KINDS_OF_STEP: [&str; 15] = [
     "write_record deployment.json",

@@ -70,4 +70,4 @@ fn pattern(len: usize) -> Vec<u8> {
 }
 
 /// Leaves time for TCP's backoff after the 30 s in which a plain network adapts.
-const TCP_TIMEOUT: Duration = Duration::from_secs(120);
+const TCP_TIMEOUT: Duration = Duration::from_mins(2);

@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use weft_test_support::server::Server;
 use weft_testbed::{By, Container, Echo, Lab, Lan, eventually, in_network_namespace};
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(1);
 /// The published port of the plain network. The encrypted network has the next one.
 pub(super) const PUBLISHED: u16 = 8080;
 

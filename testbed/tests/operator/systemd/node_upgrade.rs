@@ -14,7 +14,7 @@ const UPGRADE: &str = "new/weft node upgrade --host admin@h2";
 const FILES: &str = "new/weft new/*.deb new/*.rpm";
 const PREVIOUS: &str = "--previous old/*.deb --previous old/*.rpm";
 /// The time to copy, check and install unoptimised builds on a busy machine.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+const INSTALL_TIMEOUT: Duration = Duration::from_mins(5);
 
 #[test]
 #[ignore = "needs a systemd image and the previous release: run `make test-systemd`"]

@@ -5,7 +5,7 @@ use std::{fs, process::Command, time::Duration};
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Lab, current_program, eventually, in_network_namespace};
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Two hosts with the network `appnet`. Visitors come from 198.51.100.0/24, on the hosts' router.
 pub(super) struct Scene {

@@ -133,7 +133,7 @@ mod tests {
     /// Returns the number of removed rules, and the position of the added ones.
     fn plan(lines: &str, wanted: bool) -> (usize, Option<usize>) {
         let table = table(lines);
-        let changes = Update::plan(&table, wanted).map(|update| update.changes).unwrap_or_default();
+        let changes = Update::plan(&table, wanted).map_or_default(|update| update.changes);
         let added = changes.iter().find_map(|change| match change {
             Change::Add { position, .. } => Some(*position),
             Change::Remove { .. } => None,

@@ -37,7 +37,7 @@ const DIRECTORY: &str = "/etc/firewalld/policies";
 const FILE: &str = "/etc/firewalld/policies/weft.xml";
 /// Precedes the name of the default zone in the policy's description.
 const ZONE_PREFIX: &str = "Default zone: ";
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_mins(1);
 const STILL_MISSING: &str = "its rules lack the policy after a reload";
 const RELOAD: &str = "if this persists, run `firewall-cmd --reload`";
 
@@ -345,7 +345,7 @@ fn write_policy(pools: &[IpNet], zone: Option<&str>) -> Result<(), KernelError> 
 }
 
 fn policy_text(pools: &[IpNet], zone: Option<&str>) -> String {
-    let zone = zone.map(|zone| format!(" {ZONE_PREFIX}{zone}")).unwrap_or_default();
+    let zone = zone.map_or_default(|zone| format!(" {ZONE_PREFIX}{zone}"));
     let mut policy = format!(
         "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
          <policy target=\"CONTINUE\" priority=\"32767\">\n  \

@@ -22,7 +22,7 @@ use crate::{
 /// The forwarding sysctls of IPv4 and IPv6.
 const SYSCTLS: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
 /// The time for which a reset is reported. Configuration management often runs every half hour.
-const RESET_REPORTED_FOR: Duration = Duration::from_secs(3600);
+const RESET_REPORTED_FOR: Duration = Duration::from_hours(1);
 
 /// Notices when another program turns off forwarding that weft needs.
 #[derive(Debug)]

@@ -537,7 +537,7 @@ fn verdict(data: &[u8]) -> Option<Verdict> {
 }
 
 fn string(data: &[u8], kind: u16) -> String {
-    attribute(data, kind).map(text).unwrap_or_default()
+    attribute(data, kind).map_or_default(text)
 }
 
 fn integer(data: &[u8], kind: u16) -> Option<u32> {

@@ -226,7 +226,7 @@ fn firewalld_commands(
         }
         _ => None,
     });
-    let zone = zone.map(|zone| format!(" --zone={zone}")).unwrap_or_default();
+    let zone = zone.map_or_default(|zone| format!(" --zone={zone}"));
 
     let command = |scope: &str, verb: &str| {
         let options = ranges(ports, '-').into_iter().map(|range| match packet.source {
@@ -272,7 +272,7 @@ fn rule_command(
         _ => None,
     };
     if let Some(program) = iptables.filter(|program| run(program, &["--version"], "").is_ok()) {
-        let from = source.map(|source| format!("-s {source} ")).unwrap_or_default();
+        let from = source.map_or_default(|source| format!("-s {source} "));
         let rule = format!(
             "{from}-p udp -m multiport --dports {} -j ACCEPT",
             ranges(ports, ':').join(",")

@@ -134,7 +134,7 @@ const MAX_BUSY_FULL_SIZE_INTERVAL: Duration = Duration::from_secs(18);
 const WATCHED_RATE: u32 = 10;
 /// The number of quiet paths that get a small probe each second.
 const QUIET_RATE: u32 = 3;
-const MAX_QUIET_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_QUIET_INTERVAL: Duration = Duration::from_mins(1);
 /// The budget for full-size probes on quiet paths. The host sends about the same number of bytes
 /// again in replies to its peers' probes.
 const QUIET_BYTES_PER_SECOND: u64 = 400;

@@ -155,7 +155,7 @@ mod tests {
         let at = listener.local_addr().unwrap();
         let (ip, family, protocol) = (Some(at.ip()), Family::V4, Protocol::Tcp);
         let port = HostPort { ip, family, protocol, port: at.port() };
-        let mut claims = Claims::new(Duration::from_secs(60));
+        let mut claims = Claims::new(Duration::from_mins(1));
         let start = Instant::now();
         let ports = [(port, at)].into();
         let wanted = HostPublish { ports, ..HostPublish::default() };
@@ -184,7 +184,7 @@ mod tests {
         let at = listener.local_addr().unwrap();
         let (ip, family, protocol) = (Some(at.ip()), Family::V4, Protocol::Tcp);
         let port = HostPort { ip, family, protocol, port: at.port() };
-        let (mut claims, now) = (Claims::new(Duration::from_secs(60)), Instant::now());
+        let (mut claims, now) = (Claims::new(Duration::from_mins(1)), Instant::now());
         let open = |_: &HostPort| TcpListener::bind(at);
         assert!(claims.attempt(&[port], now, open).attempts[0].1.is_err());
         drop(listener);
@@ -197,7 +197,7 @@ mod tests {
         let (family, protocol) = (Family::V4, Protocol::Tcp);
         let port = HostPort { ip: None, family, protocol, port: 9 };
         let wanted = HostPublish { claimed: [port].into(), ..HostPublish::default() };
-        let mut claims = Claims::new(Duration::from_secs(60));
+        let mut claims = Claims::new(Duration::from_mins(1));
         let start = Instant::now();
         for second in [0, 59, 61] {
             let now = start + Duration::from_secs(second);

@@ -169,14 +169,14 @@ fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
 
 /// Parses the inode from a `socket:[INODE]` link target.
 fn inode(link: &Path) -> Option<u64> {
-    link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    link.to_str()?.strip_circumfix("socket:[", ']')?.parse().ok()
 }
 
 /// Returns the process from which the other holders of a socket inherited it.
 fn original_owner(holders: &[u32]) -> Option<Owner> {
     let read = |pid: u32, file: &str| {
         let bytes = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy_owned(bytes)
     };
     let is_child =
         |pid: &u32| parent(&read(*pid, "stat")).is_some_and(|parent| holders.contains(&parent));

@@ -52,4 +52,4 @@ impl NetworkKernel {
 }
 
 /// The longest time for which a connection counts.
-const MAX_AGE: Duration = Duration::from_secs(12 * 3600);
+const MAX_AGE: Duration = Duration::from_hours(12);

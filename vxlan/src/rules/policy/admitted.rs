@@ -89,5 +89,5 @@ pub(crate) const MAPS: [[SetId; 2]; 2] = [
 /// The senders and addresses of recent admitted connections, for each address family. They protect
 /// an address from eviction while a client uses it without querying DNS again.
 pub(crate) const USED: [SetId; 2] = [(INET, "admitted-used4"), (INET, "admitted-used6")];
-pub(crate) const USE_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(crate) const USE_TIMEOUT: Duration = Duration::from_hours(1);
 const MAX_USED: u32 = 1 << 20;

@@ -19,7 +19,7 @@ const AGENT: (Ipv4Addr, u16) = (RESOLVER, 5311);
 const DOCKER: (Ipv4Addr, u16) = (RESOLVER, 4000);
 const SIDECAR: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 5353);
 const MARK: u32 = 7;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const BRIEFLY: Duration = Duration::from_millis(200);
 const HELD_ERRORS: [ErrorKind; 2] = [ErrorKind::WouldBlock, ErrorKind::TimedOut];
 

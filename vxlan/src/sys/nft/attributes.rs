@@ -59,7 +59,7 @@ pub(crate) fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
 }
 
 pub(crate) fn text(value: &[u8]) -> String {
-    String::from_utf8_lossy(value.strip_suffix(&[0]).unwrap_or(value)).into_owned()
+    String::from_utf8_lossy(value.trim_suffix(&[0])).into_owned()
 }
 
 pub(crate) fn number(value: &[u8]) -> Option<u32> {

@@ -189,7 +189,7 @@ fn unanswered_syn_moves_to_new_backend() {
             let asked = tokio::task::spawn_blocking(move || request(&client, Protocol::Tcp, to));
             eventually("the client has sent its SYN", async || {
                 let asked = connections(&pair, vip).await;
-                (asked > 0).then_some(()).ok_or_else(|| "no connection".into())
+                (asked > 0).ok_or_else(|| "no connection".into())
             })
             .await;
             // The SYN retransmitted a second later reaches the new backend.
@@ -219,7 +219,7 @@ fn refused_syn_is_retried_on_new_backend() {
         let asked = tokio::task::spawn_blocking(move || request(&client, Protocol::Tcp, to));
         eventually("the client has sent its SYN", async || {
             let now = connections(&pair, vip).await;
-            (now > before).then_some(()).ok_or_else(|| format!("{now} connections"))
+            (now > before).ok_or_else(|| format!("{now} connections"))
         })
         .await;
         pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
@@ -255,7 +255,7 @@ fn affinity_holds_while_backend_exists() {
             serve(container, pair.sandbox(container), 8080);
         }
         let service = |containers: &[u8]| Service {
-            affinity: Some(Duration::from_secs(600)),
+            affinity: Some(Duration::from_mins(10)),
             spread: Spread::Random,
             ..Service::new(80, 8080, containers)
         };

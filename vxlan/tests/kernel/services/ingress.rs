@@ -243,7 +243,7 @@ fn repair_during_interface_change_is_counted() {
             eventually("both repairs are counted", async || {
                 let now = (gate.status().repairs, drift());
                 let is_counted = now.0 > before.0 && now.1 > before.1;
-                is_counted.then_some(()).ok_or_else(|| format!("{before:?} became {now:?}"))
+                is_counted.ok_or_else(|| format!("{before:?} became {now:?}"))
             })
             .await;
         }

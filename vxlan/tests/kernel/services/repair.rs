@@ -41,7 +41,7 @@ fn external_changes_are_reverted() {
             serve(container, pair.sandbox(container), 8080);
         }
         let service = Service {
-            affinity: Some(Duration::from_secs(600)),
+            affinity: Some(Duration::from_mins(10)),
             ..Service::new(80, 8080, &[2, 3, 11])
         };
         let mut balance = service.balance(1);

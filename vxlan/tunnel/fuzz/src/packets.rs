@@ -18,7 +18,7 @@ pub fn packets(data: &[u8]) {
     let Some((&[high, low, mask, suite], body)) = data.split_first_chunk() else { return };
     let suite = Suite::ALL[usize::from(suite) % Suite::ALL.len()];
     let now = Instant::now();
-    let root = |role| Arc::new(Root::new(&[7; 32], role, now + Duration::from_secs(3600)));
+    let root = |role| Arc::new(Root::new(&[7; 32], role, now + Duration::from_hours(1)));
     let queue = QueueId::CONTROL;
     let mut opener =
         root(Role::Acceptor).opener(queue, &Suite::ALL).expect("the opener is not in use");

@@ -102,7 +102,7 @@ impl Keyring {
         now: Instant,
         peer: NodeId,
     ) -> Result<&Arc<Root>, DropReason> {
-        let roots = self.peers.get(&peer).map(|keys| keys.roots.as_slice()).unwrap_or_default();
+        let roots = self.peers.get(&peer).map_or_default(|keys| keys.roots.as_slice());
         let is_expired = |root: &Arc<Root>| now >= root.expires();
         if !roots.is_empty() && roots.iter().all(is_expired) {
             return Err(DropReason::Expired);
@@ -114,7 +114,7 @@ impl Keyring {
 
     /// Returns the unexpired session roots that `peer` has not confirmed.
     pub(super) fn unconfirmed(&self, now: Instant, peer: NodeId) -> BTreeSet<RootId> {
-        let roots = self.peers.get(&peer).map(|keys| keys.roots.as_slice()).unwrap_or_default();
+        let roots = self.peers.get(&peer).map_or_default(|keys| keys.roots.as_slice());
         let is_pending = |root: &&Arc<Root>| !root.is_confirmed() && now < root.expires();
         roots.iter().filter(is_pending).map(|root| root.id()).collect_tree()
     }

@@ -356,7 +356,7 @@ fn in_namespaces<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send) {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_all().build().unwrap();
             runtime.block_on(async {
-                timeout(Duration::from_secs(60), test())
+                timeout(Duration::from_mins(1), test())
                     .await
                     .expect("the test timed out after one minute");
             });

@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn forgery_limit_disables_queue() {
         let now = Instant::now();
-        let expires = now + Duration::from_secs(60);
+        let expires = now + Duration::from_mins(1);
         let root = |role| Arc::new(Root::new(&[7; 32], role, expires));
         let suite = Suite::Chacha20Poly1305;
         let mut sealer =
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn prune_wipes_superseded_keys() {
         let now = Instant::now();
-        let expires = now + Duration::from_secs(3600);
+        let expires = now + Duration::from_hours(1);
         let root = |role| Arc::new(Root::new(&[7; 32], role, expires));
         let limits = Limits { packets: 1, ..Limits::default() };
         let queue = QueueId::try_from(0).unwrap();

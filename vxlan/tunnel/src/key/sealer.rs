@@ -33,7 +33,7 @@ impl Limits {
     pub const MAX_BYTES: u64 = 1 << 38;
 
     /// The minimum lifetime of a control queue key.
-    pub const CONTROL_AGE: Duration = Duration::from_secs(3600);
+    pub const CONTROL_AGE: Duration = Duration::from_hours(1);
 
     fn bounded(self, queue: QueueId) -> Self {
         Self {
@@ -50,7 +50,7 @@ impl Limits {
 impl Default for Limits {
     /// Returns limits of 2^26 packets, 2^36 bytes and 120 seconds.
     fn default() -> Self {
-        Self { packets: 1 << 26, bytes: 1 << 36, age: Duration::from_secs(120) }
+        Self { packets: 1 << 26, bytes: 1 << 36, age: Duration::from_mins(2) }
     }
 }
 

@@ -16,7 +16,7 @@ struct Pair {
     start: Instant,
 }
 
-const LIFE: Duration = Duration::from_secs(7200);
+const LIFE: Duration = Duration::from_hours(2);
 
 fn pair() -> Pair {
     pair_of([7; 32])
@@ -261,7 +261,7 @@ fn superseded_epoch_expires_after_overlap() {
     opener.open(late, &mut packets[0]).unwrap();
     let over = pair.start + Opener::OVERLAP;
     assert_eq!(opener.open(over, &mut packets[1]).unwrap_err(), Refused::Epoch);
-    opener.open(over + Duration::from_secs(3600), &mut packets[3]).unwrap();
+    opener.open(over + Duration::from_hours(1), &mut packets[3]).unwrap();
 }
 
 #[test]

@@ -99,7 +99,7 @@ const FRAME: usize = 60;
 
 fn root(role: Role, start: Instant) -> Arc<Root> {
     let secret = std::array::from_fn(|at| at as u8);
-    Arc::new(Root::new(&secret, role, start + Duration::from_secs(60)))
+    Arc::new(Root::new(&secret, role, start + Duration::from_mins(1)))
 }
 
 fn unsealed() -> Vec<u8> {

@@ -43,7 +43,7 @@ const PRECISION: u16 = 8;
 /// The delay before larger sizes are probed after an MTU decrease, which may be temporary. The
 /// delay doubles after each search, up to [`MAX_RAISE_INTERVAL`].
 const MIN_RAISE_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_RAISE_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_RAISE_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Common link and tunnel MTUs, which a search tries first.
 const COMMON_MTUS: [u16; 10] = [9000, 1500, 1492, 1480, 1460, 1450, 1420, 1400, 1380, 1280];

@@ -43,10 +43,10 @@ const STALE_ROUTE_LIFETIME: Duration = Duration::from_secs(30);
 const UNVALIDATED_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The maximum probe interval on unresponsive paths while a direct path works.
-const BACKUP_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+const BACKUP_PROBE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The interval between MTU probes to a peer that shares no encrypted network with this node.
-const IDLE_MTU_INTERVAL: Duration = Duration::from_secs(300);
+const IDLE_MTU_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The time for which a peer counts as active after a frame was sent or received.
 const ACTIVE_WINDOW: Duration = Duration::from_secs(30);

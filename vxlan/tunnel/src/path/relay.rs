@@ -6,10 +6,10 @@ use weft_model::NodeId;
 /// The initial backoff for a relay that failed to reach a peer. It doubles with each failure.
 const PENALTY: Duration = Duration::from_secs(2);
 
-const MAX_PENALTY: Duration = Duration::from_secs(60);
+const MAX_PENALTY: Duration = Duration::from_mins(1);
 
 /// The time for which a relay is preferred after it delivered a packet from the peer.
-const HINT_LIFETIME: Duration = Duration::from_secs(60);
+const HINT_LIFETIME: Duration = Duration::from_mins(1);
 
 /// A directly reachable member that offers to relay.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

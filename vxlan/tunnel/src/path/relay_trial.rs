@@ -138,7 +138,7 @@ fn is_clearly_faster(rtt: Duration, current: Duration) -> bool {
     rtt + MIN_GAIN.max(current / 4) <= current
 }
 
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_mins(1);
 /// The number of intervals over which the current relay's fastest round trip is kept. A single
 /// interval is not enough, because a long transfer can keep the relay's queues full for all of it.
 const REMEMBERED_INTERVALS: usize = 10;

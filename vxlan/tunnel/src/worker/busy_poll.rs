@@ -128,7 +128,7 @@ mod tests {
         assert!(polled > 0 && slept == 1);
         // On a loaded machine the pause may already be over, so check only that it was scheduled.
         assert!(poll.resume >= start + MAX_POLL_TIME * PAUSE_FACTOR);
-        poll.resume = Instant::now() + Duration::from_secs(60);
+        poll.resume = Instant::now() + Duration::from_mins(1);
         assert_eq!(wait(&mut poll, 1), (0, 1), "the worker must not poll during the pause");
     }
 }

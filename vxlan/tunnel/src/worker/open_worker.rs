@@ -374,7 +374,7 @@ impl Openers {
         now: Instant,
         packet: &mut [u8],
     ) -> Result<Opened, DropReason> {
-        let candidates = sessions.by_tag.get(&header.tag).map(Vec::as_slice).unwrap_or_default();
+        let candidates = sessions.by_tag.get(&header.tag).map_or_default(Vec::as_slice);
         // Decrypting with the wrong key overwrites the packet, so keep a copy if several sessions
         // match.
         let copy = (candidates.len() > 1).then(|| packet.to_vec());

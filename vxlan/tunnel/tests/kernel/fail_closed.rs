@@ -107,10 +107,10 @@ fn network_number_collision_disables_both() {
     one.tunnel.carry(tap, Arc::new(competing.clone()));
 
     let status = one.tunnel.status();
-    let refused = eventually(Duration::from_secs(60), "both networks have a fault", || {
+    let refused = eventually(Duration::from_mins(1), "both networks have a fault", || {
         let networks = status.borrow().networks.clone();
         let faults = networks.values().filter(|network| network.fault.is_some()).count();
-        (faults == 2).then_some(()).ok_or(faults)
+        (faults == 2).ok_or(faults)
     });
     assert!(refused.is_ok(), "{:#?}", status.borrow().networks);
     assert!(!one.container.pings(&inner_v4(2), 56));

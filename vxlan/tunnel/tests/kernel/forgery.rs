@@ -29,7 +29,7 @@ fn sealed(lab: &Lab, during: impl FnOnce()) -> Vec<Vec<u8>> {
     let payload = |frame: &Vec<u8>| {
         ports.iter().find_map(|port| udp_payload(frame, *port)).map(<[u8]>::to_vec)
     };
-    let found = eventually(Duration::from_secs(60), "five packets are captured", || {
+    let found = eventually(Duration::from_mins(1), "five packets are captured", || {
         let packets: Vec<_> = capture.frames().iter().filter_map(payload).collect();
         (packets.len() > 4).then_some(packets).ok_or("too few")
     });

@@ -153,7 +153,7 @@ impl Lab {
             for &other in self.hosts.keys().filter(|other| **other != one) {
                 let new = || self.peer(one, other);
                 let peer = members.peers.entry(node(other)).or_insert_with(new);
-                peer.roots.push(root(one, other, self.sessions, Duration::from_secs(600)));
+                peer.roots.push(root(one, other, self.sessions, Duration::from_mins(10)));
             }
             host.members.send_replace(Arc::new(members));
         }
@@ -267,7 +267,7 @@ impl Host {
 
     /// Waits until the status of peer `of` satisfies the predicate.
     pub(crate) fn until(&self, of: u8, predicate: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
-        let found = eventually(Duration::from_secs(60), "the status matches", || {
+        let found = eventually(Duration::from_mins(1), "the status matches", || {
             self.status(of).filter(|status| predicate(status)).ok_or("no match")
         });
         found.unwrap_or_else(|_| {
@@ -285,7 +285,7 @@ impl Host {
 
     /// Waits until the counters satisfy the predicate.
     pub(crate) fn until_counted(&self, predicate: impl Fn(&Counters) -> bool) -> Counters {
-        let found = eventually(Duration::from_secs(60), "the counters match", || {
+        let found = eventually(Duration::from_mins(1), "the counters match", || {
             Some(self.counters()).filter(|counters| predicate(counters)).ok_or("no match")
         });
         found.unwrap_or_else(|_| {
@@ -300,8 +300,8 @@ impl Host {
     /// Asserts that this host's container can ping the container on host `other`, retrying until a
     /// timeout.
     pub(crate) fn reaches(&self, other: u8) {
-        let answered = eventually(Duration::from_secs(60), "a ping returns", || {
-            self.container.pings(&inner_v4(other), 56).then_some(()).ok_or("no reply")
+        let answered = eventually(Duration::from_mins(1), "a ping returns", || {
+            self.container.pings(&inner_v4(other), 56).ok_or("no reply")
         });
         assert!(
             answered.is_ok(),
@@ -317,8 +317,8 @@ impl Host {
         let Self { tracker, _stop: stop, tunnel, .. } = self;
         drop(stop);
         tracker.close();
-        let ended = eventually(Duration::from_secs(60), "the threads exit", || {
-            tracker.is_empty().then_some(()).ok_or("still running")
+        let ended = eventually(Duration::from_mins(1), "the threads exit", || {
+            tracker.is_empty().ok_or("still running")
         });
         assert!(ended.is_ok(), "{} threads are still running", tracker.len());
         drop(tunnel);

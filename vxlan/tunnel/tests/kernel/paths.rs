@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use weft_tunnel::PathStatus;
 
 use crate::{
@@ -73,7 +75,7 @@ fn nat_host_uses_observed_address() {
     one.reaches(2);
     two.reaches(1);
     let status = two.until(1, |status| matches!(status.path, PathStatus::Observed(_)));
-    assert!(matches!(status.path, PathStatus::Observed(at) if at.ip() == lab.address(99)));
+    assert_matches!(status.path, PathStatus::Observed(at) if at.ip() == lab.address(99));
     stream::tcp(&two.container, &one.container, &inner_v4(1), 4 << 20);
     stream::tcp(&one.container, &two.container, &inner_v4(2), 4 << 20);
 }

@@ -124,5 +124,5 @@ impl Content {
 }
 
 const CHUNK: usize = 1 << 16;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const TRIES: usize = 60;

@@ -83,7 +83,7 @@ fn offloads_follow_switches() {
         let status = |host: &Host| {
             let status = host.tunnel.status();
             let wanted =
-                eventually(Duration::from_secs(60), "the offloads match the switches", || {
+                eventually(Duration::from_mins(1), "the offloads match the switches", || {
                     let shown = status.borrow().clone();
                     let used = shown.offloads.iter().any(|offload| offload.used > 0);
                     (used == switches.tap_tso).then_some(shown).ok_or("they differ")
@@ -116,8 +116,8 @@ fn recreated_tap_resumes_traffic() {
     assert!(broken.borrow().is_empty());
 
     one.network.ip("link del tap0");
-    let reported = eventually(Duration::from_secs(60), "the TAP is broken", || {
-        broken.borrow().contains(&network()).then_some(()).ok_or("not reported")
+    let reported = eventually(Duration::from_mins(1), "the TAP is broken", || {
+        broken.borrow().contains(&network()).ok_or("not reported")
     });
     assert!(reported.is_ok(), "the deleted TAP was not reported as broken");
 
@@ -173,7 +173,7 @@ fn multicast_reaches_only_flood_list() {
     });
     let received = |receiver: &UdpSocket| receiver.recv(&mut [0; 100]).is_ok().then_some(());
     let receives = |receiver: &UdpSocket| {
-        let delivered = eventually(Duration::from_secs(60), "the multicast arrives", || {
+        let delivered = eventually(Duration::from_mins(1), "the multicast arrives", || {
             lab.host(1)
                 .container
                 .run(|| sender.send_to(b"all", "239.1.1.1:4242"))

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use weft_control::{apply::*, validate};
 
 use super::*;
@@ -65,7 +67,7 @@ internal = true
 /// Returns the cluster that declares the same as `text`. `owner` has created its objects.
 fn cluster(text: &str, owner: Option<&str>) -> Current {
     let mark = || owner.map(|owner| (OWNER_LABEL.to_owned(), owner.to_owned()));
-    let suffix = owner.map(|owner| format!("-{owner}")).unwrap_or_default();
+    let suffix = owner.map_or_default(|owner| format!("-{owner}"));
     let existing = read(text).unwrap().networks.into_iter().map(|mut entry| {
         entry.request.labels.extend(mark());
         entry.services.iter_mut().for_each(|(_, service)| service.labels.extend(mark()));
@@ -482,7 +484,7 @@ const RACE: &str = "[network.app]\nservice.web = {}\npolicy = [{ action = 'deny'
 fn checked_run() -> (Run, Current, Vec<Step>) {
     let mut run = Run::new(read(RACE).unwrap(), Options::default());
     let empty = cluster("[network.app]", None);
-    assert!(matches!(run.next(&empty), Ok(Next::Check(_))));
+    assert_matches!(run.next(&empty), Ok(Next::Check(_)));
     run.checked();
     let Ok(Next::Send(steps)) = run.next(&empty) else { panic!("expected steps") };
     (run, empty, steps)

@@ -122,7 +122,7 @@ fn forward(host: String, output: ChildStdout, sender: SyncSender<Line>) {
 
 /// Removes the terminal code with which Compose 2.26 starts each line. It would erase the host's name.
 fn without_erase_code(line: &[u8]) -> &[u8] {
-    line.strip_prefix(b"\x1b[2K").unwrap_or(line)
+    line.trim_prefix(b"\x1b[2K")
 }
 
 #[cfg(test)]

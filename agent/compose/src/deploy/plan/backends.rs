@@ -117,7 +117,7 @@ impl<'a> Backends<'a> {
     /// between the two moves only once the older container has gone, so a drain would close it.
     fn takes_over(&self, other: &BackendStatus, endpoint: &EndpointStatus) -> bool {
         let other_endpoint = self.endpoints.iter().find(|candidate| candidate.id == other.id);
-        let their_ports = other_endpoint.map(published).unwrap_or_default();
+        let their_ports = other_endpoint.map_or_default(published);
         let has_changed_port = published(endpoint).iter().any(|port| {
             let is_same_number =
                 |theirs: &Publication| theirs.port == port.port && theirs.protocol == port.protocol;

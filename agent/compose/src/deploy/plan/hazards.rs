@@ -116,7 +116,7 @@ fn loses_ports(container: &Container, service: &Service) -> bool {
     // One invalid label disables all others.
     let published = |labels| {
         let parsed = ServiceLabels::parse(labels).ok().flatten();
-        parsed.map(|labels| labels.published).unwrap_or_default()
+        parsed.map_or_default(|labels| labels.published)
     };
     let old_published = published(&container.labels);
     !old_published.is_empty() && old_published != published(&service.labels)

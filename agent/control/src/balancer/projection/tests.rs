@@ -48,7 +48,7 @@ fn project(cluster: &Cluster, state: &LocalState, warming_up: bool) -> DesiredSe
 
 fn backends(pool: &Pool) -> Vec<String> {
     let shown = |backend: &Backend| {
-        let port = backend.port.map_or_else(String::new, |port| format!(":{port}"));
+        let port = backend.port.map_or_default(|port| format!(":{port}"));
         format!("{}{port}{}", backend.ip, if backend.local { " here" } else { "" })
     };
     let mut all: Vec<_> = pool.backends.values().map(shown).collect();

@@ -159,7 +159,7 @@ impl Controller {
     }
 
     fn settings(&self, network: NetworkId) -> NetworkSettings {
-        self.current(&key(network)).as_ref().map(NetworkSettings::from_record).unwrap_or_default()
+        self.current(&key(network)).as_ref().map_or_default(NetworkSettings::from_record)
     }
 
     /// Stores `settings`. `confirmed` lists the fields that the request sets explicitly. Setting a

@@ -39,7 +39,7 @@ fn change_leaves_other_networks_alone() {
         lab.create_numbered(network);
         lab.attach_numbered(name, network as u8, true);
     }
-    lab.uptime += Duration::from_secs(60);
+    lab.uptime += Duration::from_mins(1);
     lab.step(Event::Tick);
     let (before, db) = (lab.node.snapshot(), lab.network_id("db").unwrap());
     let desired = Arc::clone(&lab.desired);

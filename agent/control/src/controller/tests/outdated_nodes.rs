@@ -1,5 +1,7 @@
 //! The requests that a cluster accepts while host 2 is more than one release behind.
 
+use std::assert_matches;
+
 use serde_json::json;
 use weft_model::{DockerMode, Network, NetworkSettings, Protocol};
 
@@ -109,7 +111,7 @@ fn service_from_labels_can_still_be_declared() {
         });
     let mut lab = Lab::new();
     lab.others = ClusterView::clone(&others.view());
-    lab.uptime += Duration::from_secs(60);
+    lab.uptime += Duration::from_mins(1);
     lab.publish(Vec::new());
     lab.step(Event::Tick);
 
@@ -125,7 +127,7 @@ fn containers_still_attach() {
     lab.others = ClusterView::clone(&Builder::default().outdated_node(2).view());
     lab.publish(Vec::new());
 
-    assert!(matches!(lab.attach("web_"), Some(Ok(Answer::Endpoint(_)))));
+    assert_matches!(lab.attach("web_"), Some(Ok(Answer::Endpoint(_))));
 }
 
 #[test]

@@ -178,5 +178,5 @@ fn project_entries(
 
 /// Returns the names of the service `name` that include `project`, such as `web.shop`.
 fn qualified(name: &Label, project: Option<&str>) -> Vec<DnsName> {
-    project.map(|project| QualifiedName::dns_names(name, project)).unwrap_or_default()
+    project.map_or_default(|project| QualifiedName::dns_names(name, project))
 }

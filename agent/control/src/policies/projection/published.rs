@@ -77,15 +77,14 @@ impl<'a> PublishedPorts<'a> {
 
             // Each pair of adjacent offsets delimits one part. For ports 8000-8009, the offsets
             // 0, 4 and 10 give 8000-8003 and 8004-8009.
-            for part in boundaries(policies, range).windows(2) {
+            for &[offset, end] in boundaries(policies, range).array_windows() {
                 let index = published.ports.len();
                 for ip in path.addresses.iter().copied().filter(&is_checked) {
                     published.by_address.entry(ip).or_default().insert(index);
                 }
-                let offset = part[0];
                 published.ports.push(PublishedPort {
                     port: after(path.port, offset),
-                    count: part[1] - offset,
+                    count: end - offset,
                     target: after(path.target, offset),
                     backends_by_policies: backends_by_policies.clone(),
                 });

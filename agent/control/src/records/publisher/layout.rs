@@ -109,7 +109,7 @@ pub(super) fn lay_out(slots: &[Key], wanted: &Records, published: &Records) -> R
 /// Returns the entries that `records` has under `slots`.
 fn entries_in(slots: &[Key], records: &Records) -> impl Iterator<Item = Entry> {
     slots.iter().enumerate().flat_map(|(slot, key)| {
-        let entries = records.get(key).map(entries).unwrap_or_default();
+        let entries = records.get(key).map_or_default(entries);
         entries.into_iter().map(move |(id, record)| Entry { id, record, slot })
     })
 }

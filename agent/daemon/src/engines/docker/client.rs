@@ -277,7 +277,7 @@ struct Problem {
 /// The newest Docker API version that this client has been tested with.
 const MAX_API_VERSION: &str = "1.48";
 /// The timeout of a request to stop a container.
-const STOP_DEADLINE: Duration = Duration::from_secs(300);
+const STOP_DEADLINE: Duration = Duration::from_mins(5);
 
 #[cfg(test)]
 mod tests {

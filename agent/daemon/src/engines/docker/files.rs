@@ -148,7 +148,7 @@ mod tests {
             });
             config.to_string()
         };
-        let started = SystemTime::now() - Duration::from_secs(3600);
+        let started = SystemTime::now() - Duration::from_hours(1);
         for (other, host_config, expected) in [
             (config("b", "overlayfs"), Some("{}"), Some(2)),
             (config("b", "overlayfs") + "\0", None, Some(2)),

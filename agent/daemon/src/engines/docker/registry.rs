@@ -48,7 +48,7 @@ pub enum RegistryError {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::{assert_matches, fs};
 
     use weft_docker::{desired::DesiredNetwork, protocol::EngineId, registry::DockerNetwork};
 
@@ -68,7 +68,7 @@ mod tests {
         let flipped = fs::read_to_string(&path).unwrap().replace("4d4a", "4d4c");
         for damaged in [&flipped, "{\"version\":1,\"netw"] {
             fs::write(&path, damaged).unwrap();
-            assert!(matches!(open(dir.path()), Err(RegistryError::Invalid { .. })));
+            assert_matches!(open(dir.path()), Err(RegistryError::Invalid { .. }));
         }
     }
 }

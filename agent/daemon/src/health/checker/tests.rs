@@ -1,4 +1,5 @@
 use std::{
+    assert_matches,
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Mutex,
@@ -100,7 +101,7 @@ impl<P: Prober> Bench<P> {
     async fn until(&mut self, target: &Target, healthy: bool) -> Duration {
         let start = Instant::now();
         while (self.result(target) == Some(CheckResult::Healthy)) != healthy {
-            let changed = time::timeout(Duration::from_secs(60), self.verdicts.changed()).await;
+            let changed = time::timeout(Duration::from_mins(1), self.verdicts.changed()).await;
             changed.expect("the verdict changes within a minute").unwrap();
         }
         start.elapsed()
@@ -206,7 +207,7 @@ async fn result_survives_agent_restart() {
     time::sleep(Duration::from_millis(1)).await;
     assert_eq!(bench.result(&target), Some(CheckResult::Healthy));
     time::sleep(INTERVAL * 3).await;
-    assert!(matches!(bench.result(&target), Some(CheckResult::Unhealthy(_))));
+    assert_matches!(bench.result(&target), Some(CheckResult::Unhealthy(_)));
     bench.end().await;
 }
 
@@ -221,7 +222,7 @@ async fn readded_backend_starts_without_result() {
     bench.prober.fail(&target, true);
     bench.want([target.clone()]);
     time::sleep(INTERVAL).await;
-    assert!(matches!(bench.result(&target), Some(CheckResult::Unhealthy(_))));
+    assert_matches!(bench.result(&target), Some(CheckResult::Unhealthy(_)));
     bench.end().await;
 }
 
@@ -235,7 +236,7 @@ async fn thousand_checks_are_spread_and_keep_interval() {
     let mut slots = [0; 10];
     for times in probed.values() {
         assert!((19..=21).contains(&times.len()), "{}", times.len());
-        let gaps: Vec<_> = times[1..].windows(2).map(|pair| pair[1] - pair[0]).collect();
+        let gaps: Vec<_> = times[1..].array_windows().map(|&[time, next]| next - time).collect();
         let exact = |gap: &Duration| gap.abs_diff(INTERVAL) <= Duration::from_millis(2);
         assert!(gaps.iter().all(exact), "{gaps:?}");
         let phase = times[5].duration_since(times[0].min(times[5])).as_millis() % 1000;
@@ -315,7 +316,7 @@ async fn hanging_probes_do_not_delay_other_checks() {
     let prober = EndpointProber::new(transport.clone(), dir.path().to_owned());
     let mut bench = Bench::of(prober, wanted(others.chain([one.clone()])));
     // Wait until all the slow probes are hanging.
-    time::sleep(Duration::from_secs(60)).await;
+    time::sleep(Duration::from_mins(1)).await;
     bench.until(&one, true).await;
     for _ in 0..5 {
         transport.addresses.lock().unwrap().insert(at(600));

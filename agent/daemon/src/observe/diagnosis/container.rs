@@ -133,7 +133,7 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
             format!("{name} has no default route, so it can reach only its own networks"),
             format!(
                 "run `ip route add default via {}` inside the container",
-                attached.gateways.first().map_or_else(String::new, ToString::to_string)
+                attached.gateways.first().map_or_default(ToString::to_string)
             ),
         );
     } else {
@@ -155,7 +155,7 @@ async fn check_gateway(
 
     match echo(sandbox, gateway, mtu).await {
         Ok(echo) if echo.largest == Some(mtu) => {
-            let time = echo.round_trip.map(milliseconds).unwrap_or_default();
+            let time = echo.round_trip.map_or_default(milliseconds);
             steps.passed("gateway", format!("gateway {gateway} replies to {name} in {time}"));
         }
         Ok(Echo { largest: Some(largest), .. }) => steps.failed(
@@ -208,7 +208,7 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
                 servers.join(", ")
             )
         };
-        let suggested = weft_servers.first().map_or_else(String::new, ToString::to_string);
+        let suggested = weft_servers.first().map_or_default(ToString::to_string);
         return steps.failed(
             "resolver",
             evidence,

@@ -169,5 +169,5 @@ impl Diagnosis {
 
 /// Returns a clause with the round-trip time, which is empty if that is unknown.
 fn round_trip(rtt: Option<Duration>) -> String {
-    rtt.map(|rtt| format!(", a round trip of {}", milliseconds(rtt))).unwrap_or_default()
+    rtt.map_or_default(|rtt| format!(", a round trip of {}", milliseconds(rtt)))
 }

@@ -92,8 +92,8 @@ impl Diagnosis {
             Ok(status) => {
                 let nodes = self.report.nodes();
                 let time = nodes.iter().find(|peer| peer.id == node).and_then(|node| node.rtt_ms);
-                let time = time.map_or_else(String::new, |ms| format!(" in {ms:.2} ms"));
-                let address = address.map_or_else(String::new, |address| format!(" ({address})"));
+                let time = time.map_or_default(|ms| format!(" in {ms:.2} ms"));
+                let address = address.map_or_default(|address| format!(" ({address})"));
                 steps.passed("agent", format!("the agent on {name}{address} responds{time}"));
                 clock(steps, &name, &status.clock, OffsetDateTime::now_utc());
             }
@@ -331,7 +331,7 @@ impl Diagnosis {
             let route = format!("{from} to {to} ({ip} on {host}, network {})", network.name);
             match echo(&sandbox, ip, mtu).await {
                 Ok(echo) if echo.largest == Some(mtu) => {
-                    let time = echo.round_trip.map(milliseconds).unwrap_or_default();
+                    let time = echo.round_trip.map_or_default(milliseconds);
                     steps.passed("network", format!("{route}: {mtu}-byte ping in {time}"));
                 }
                 Ok(Echo { largest: Some(largest), .. }) => {
@@ -376,7 +376,7 @@ fn underlay_step(
         return steps.unknown("underlay", format!("{host} does not reply to pings"));
     };
     if largest == link_mtu {
-        let time = echo.round_trip.map(milliseconds).unwrap_or_default();
+        let time = echo.round_trip.map_or_default(milliseconds);
         let evidence = format!("{host} replies to a {link_mtu}-byte ping in {time}");
         return steps.passed("underlay", evidence);
     }

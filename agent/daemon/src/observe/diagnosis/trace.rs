@@ -183,7 +183,7 @@ impl<'a> Trace<'a> {
     /// a container or service has `name` but was left out of the answer, the step also gives the
     /// reason.
     fn missing_name(&mut self, server: IpAddr, name: &str, code: &str) {
-        let records = self.diagnosis.report.why(name).map(|why| why.records).unwrap_or_default();
+        let records = self.diagnosis.report.why(name).map_or_default(|why| why.records);
         let hidden = records.into_iter().find_map(|record| {
             Some(format!("; {} on {} is hidden: {}", record.owner, record.node, record.hidden?))
         });

@@ -197,7 +197,7 @@ impl<'a> Paths<'a> {
 
     /// Returns the remedy for a loss without a known cause. `required` states where `port` must be open.
     fn unexplained(&self, nodes: &BTreeSet<NodeId>, port: u16, required: &str) -> String {
-        let first = nodes.first().map(|node| self.cluster.node_name(*node)).unwrap_or_default();
+        let first = nodes.first().map_or_default(|node| self.cluster.node_name(*node));
         format!(
             "run `{}` to look for a cause on both hosts; UDP port {port} must be open \
              {required}, and in any firewall between the hosts{}",

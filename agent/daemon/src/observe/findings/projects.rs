@@ -103,7 +103,7 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
         (problem, format!("use {} instead", choices(&holders)))
     };
 
-    let within = project.map(|project| format!(" in project {project}")).unwrap_or_default();
+    let within = project.map_or_default(|project| format!(" in project {project}"));
     let subject = format!("name {name}{within} of network {network}");
     Some(found(FindingId::NameAmbiguous, subject, format!("network {network}: {problem}"), remedy))
 }

@@ -8,7 +8,7 @@ use crate::findings::{Found, found};
 
 pub(super) fn unpublished(snapshot: &Snapshot) -> impl Iterator<Item = Found> {
     snapshot.unpublished.iter().map(|(key, reason)| {
-        let network = key.network().map_or_else(String::new, |id| {
+        let network = key.network().map_or_default(|id| {
             let name = snapshot.cluster.network(id).map(|network| network.name.to_string());
             format!(" of network {}", name.unwrap_or_else(|| id.short()))
         });

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// The interval at which the flows are read and persisted without a request.
-const SAVE_INTERVAL: Duration = Duration::from_secs(300);
+const SAVE_INTERVAL: Duration = Duration::from_mins(5);
 /// The minimum interval between the reads of the flow table that container exits trigger.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which the counters of the deny policies are read.

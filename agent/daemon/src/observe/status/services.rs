@@ -109,7 +109,7 @@ impl Report {
             [service] => Ok(reading.service(service)),
             [] => Err(Refusal::missing(format!(
                 "service {name} not found{}; run `weft service ls` to list services",
-                network.map(|network| format!(" on network {network}")).unwrap_or_default()
+                network.map_or_default(|network| format!(" on network {network}"))
             ))),
             several => {
                 let names = several.iter().filter_map(|part| cluster.network(part.whole.network));
@@ -257,15 +257,15 @@ impl Reading<'_> {
                 Some(_) => ServiceMode::Vip,
             },
             from_labels: service.is_from_labels(),
-            vips: definition.map_or_else(Vec::new, |_| service.vips.to_vec()),
-            ports: definition.map_or_else(Vec::new, |definition| definition.ports.clone()),
-            spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+            vips: definition.map_or_default(|_| service.vips.to_vec()),
+            ports: definition.map_or_default(|definition| definition.ports.clone()),
+            spread: definition.map_or_default(|definition| definition.spread),
             prefer: prefer.unwrap_or_default(),
             affinity: definition.and_then(|definition| definition.affinity),
             check: check.cloned(),
             reset_after: definition.and_then(|definition| definition.reset_after),
             published: published.into_iter().map(|port| self.publication(service, port)).collect(),
-            labels: definition.map(|definition| definition.labels.clone()).unwrap_or_default(),
+            labels: definition.map_or_default(|definition| definition.labels.clone()),
             backends: part.backends().map(|backend| self.backend(service, &backend)).collect(),
             revision: record.map_or(0, |record| record.revision),
             writer: record.map(|record| label(cluster, record.writer)),

@@ -78,7 +78,7 @@ fn records(
     name: &str,
 ) -> Vec<NameRecord> {
     let cluster = &snapshot.cluster;
-    let bare = name.strip_prefix("tasks.").unwrap_or(name);
+    let bare = name.trim_prefix("tasks.");
     let service = QualifiedName::parse_record_name(bare)
         .ok()
         .and_then(|name| cluster.service(network.id, &name));
@@ -90,7 +90,7 @@ fn records(
         bare,
         service,
         reference: Reference::new(bare),
-        backends: service.map(backend_reasons).unwrap_or_default(),
+        backends: service.map_or_default(backend_reasons),
         used: used_addresses(directory, network, name, service),
     };
 

@@ -115,7 +115,7 @@ impl Replies {
     pub(super) fn finish(self) -> Paths {
         let mut paths = Paths::default();
         for (peer, Awaited { changes, last }) in self.0 {
-            let (fault, via) = last.map(|last| (last.fault, last.via)).unwrap_or_default();
+            let (fault, via) = last.map_or_default(|last| (last.fault, last.via));
             if changes > 0 || fault.is_some() {
                 paths.failed.insert(peer, fault);
             } else if let Some(relay) = via {

@@ -93,7 +93,7 @@ fn failed_paths(cluster: &Cluster, id: NodeId, node: &Node, results: &Results) -
     });
 
     let (senders, reasons): (Vec<_>, Vec<_>) = failed.take(MAX_NAMES).unzip();
-    let reason = reasons.first()?.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+    let reason = reasons.first()?.as_ref().map_or_default(|why| format!(" ({why})"));
     Some(format!("{} cannot reach {} on {}{reason}", senders.join(", "), node.name, ports(node)?))
 }
 

@@ -21,7 +21,7 @@ use crate::{
 
 /// The timeout of one plugin call. It is long enough that a busy host does not fail a container
 /// that Docker's bridge driver would start, so only a bug should trigger it.
-const DEADLINE: Duration = Duration::from_secs(120);
+const DEADLINE: Duration = Duration::from_mins(2);
 
 /// Returns the response to a plugin call, or `None` for an unknown method.
 pub(super) async fn respond(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {

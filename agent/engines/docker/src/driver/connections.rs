@@ -21,10 +21,10 @@ pub(super) const GRACE: Duration = Duration::from_secs(3);
 const REPLACEMENT_WINDOW: Duration = Duration::from_secs(30);
 /// The time for which a container's stop is remembered, to link it to a later disconnection. It
 /// allows for one resync, because Docker sends no event when it disconnects a stopped container.
-const STOP_WINDOW: Duration = Duration::from_secs(60);
+const STOP_WINDOW: Duration = Duration::from_mins(1);
 /// The time for which a network is remembered after Docker last listed it. It allows for one
 /// resync, and for an event or a container list that arrives after the network's removal.
-const NETWORK_MEMORY: Duration = Duration::from_secs(60);
+const NETWORK_MEMORY: Duration = Duration::from_mins(1);
 
 /// The recent connections of Docker's containers, by container ID. All times are uptimes.
 #[derive(Default)]

@@ -133,7 +133,7 @@ pub(super) fn note_joined(cx: &Context, req: &Join, identity: Identity) {
             endpoint.network.as_str() == settings.network_id
                 && sandbox == Some(req.sandbox_key.as_ref())
         });
-        settings.endpoint_id = current.map(|(id, _)| id.as_str().to_owned()).unwrap_or_default();
+        settings.endpoint_id = current.map_or_default(|(id, _)| id.as_str().to_owned());
     }
     startup::assume_other_endpoints(cx, &mut stored);
 

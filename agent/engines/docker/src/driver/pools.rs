@@ -203,7 +203,7 @@ fn pick(
     if let Some(network) = name.and_then(|name| by_name(cluster, name)) {
         return matching_subnet(network).ok_or_else(|| {
             let name = &network.name;
-            let size = len.map(|len| format!(" of size /{len}")).unwrap_or_default();
+            let size = len.map_or_default(|len| format!(" of size /{len}"));
             Refusal::field(
                 "subnets",
                 format!("network {name} has no {family} subnet{size}; do not request one for the Docker network"),

@@ -260,9 +260,9 @@ fn stored_requester(container: &StoredContainer, selected: &Selected) -> Option<
 
 /// Returns whether there is one container, or all are replicas of one service with the same labels.
 fn are_interchangeable(containers: &[&ContainerSummary]) -> bool {
-    containers.windows(2).all(|pair| {
-        let labels = service_labels(pair[0]);
-        labels.is_some() && labels == service_labels(pair[1])
+    containers.array_windows().all(|[container, next]| {
+        let labels = service_labels(container);
+        labels.is_some() && labels == service_labels(next)
     })
 }
 

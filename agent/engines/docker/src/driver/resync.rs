@@ -24,7 +24,7 @@ const RESYNC: Duration = Duration::from_secs(30);
 const JOINED_GRACE: Duration = Duration::from_secs(10);
 /// The age after which unused address reservations are released, and networks or unjoined endpoints
 /// that Docker does not list are removed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+const ABANDONED_AFTER: Duration = Duration::from_mins(1);
 
 /// Failed operations, which are not retried before the next full resync.
 #[derive(Default)]

@@ -31,7 +31,7 @@ use crate::{
 /// The timeout of a request to a daemon that may be starting.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which lookups stop waiting for containers, even if the API never responds.
-const MAX_STARTUP: Duration = Duration::from_secs(120);
+const MAX_STARTUP: Duration = Duration::from_mins(2);
 /// The placeholder for an endpoint ID or a gateway until the container is inspected.
 const UNKNOWN: &str = "unknown";
 

@@ -78,7 +78,7 @@ fn number_of(signal: &str) -> Option<i32> {
         return Some(number);
     }
     let name = signal.to_ascii_uppercase();
-    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let name = name.trim_prefix("SIG");
     match name.strip_prefix("RTMIN") {
         Some("") => Some(RTMIN),
         Some(more) => Some(RTMIN + more.strip_prefix('+')?.parse::<i32>().ok()?),

@@ -274,6 +274,8 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn read(pairs: &[(&str, &str)]) -> Result<Call, Failure> {
@@ -367,8 +369,8 @@ mod tests {
     #[test]
     fn del_ignores_namespace_and_args() {
         let del = [("CNI_COMMAND", "DEL"), ("CNI_CONTAINERID", "c1"), ("CNI_IFNAME", "eth0")];
-        assert!(matches!(read(&del), Ok(Call::Del(_, None))));
+        assert_matches!(read(&del), Ok(Call::Del(_, None)));
         let odd = [&del[..], &[("CNI_ARGS", "novalue"), ("CNI_NETNS", "")]].concat();
-        assert!(matches!(read(&odd), Ok(Call::Del(_, None))));
+        assert_matches!(read(&odd), Ok(Call::Del(_, None)));
     }
 }

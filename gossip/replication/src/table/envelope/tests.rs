@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::prelude::*;
 use weft_model::{HoldRecord, LoanRecord, NetworkId, WantRecord};
 
@@ -104,8 +106,8 @@ fn record_with_mismatched_key_is_rejected() {
     let there = Key::Endpoints(theirs, "22".parse().unwrap());
     let Content::Record(record) = decode(here, text) else { panic!("{text}") };
     assert_eq!(decode(there, text), Content::Undecodable);
-    assert!(matches!(encode(there, &record, ver), Err(EncodeError::Mismatch { .. })));
-    assert!(matches!(encode(Key::Node, &record, ver), Err(EncodeError::Mismatch { .. })));
+    assert_matches!(encode(there, &record, ver), Err(EncodeError::Mismatch { .. }));
+    assert_matches!(encode(Key::Node, &record, ver), Err(EncodeError::Mismatch { .. }));
 }
 
 #[test]

@@ -102,7 +102,7 @@ pub(super) fn backends(world: &World, model: &Model, active: &mut Active) -> Dif
             let service = items(&listed)
                 .iter()
                 .find(|it| it["network_id"] == **network && it["name"] == name);
-            let backends = service.map(|it| items(&it["backends"])).unwrap_or_default();
+            let backends = service.map_or_default(|it| items(&it["backends"]));
             let states: BTreeSet<_> =
                 backends.iter().map(|it| (text(&it["name"]), text(&it["state"]))).collect();
             let ready: BTreeSet<_> =

@@ -107,8 +107,7 @@ impl Resources {
             }
         }
         let status = fs::read_to_string(agent.join("status"))?;
-        let memory =
-            status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+        let memory = status.lines().find_map(|line| line.strip_circumfix("RssAnon:", "kB"));
         resources.memory_kib = memory.context("the agent has no RssAnon")?.trim().parse()?;
         Ok(resources)
     }

@@ -80,8 +80,7 @@ fn answers(
     client: &Container,
 ) -> Vec<(String, Vec<IpAddr>)> {
     let addresses = |container: &Container| model.addresses(network, container).to_vec();
-    let own =
-        |name: &str| (name.to_owned(), model.container(name).map(addresses).unwrap_or_default());
+    let own = |name: &str| (name.to_owned(), model.container(name).map_or_default(addresses));
     let mut answers = CONTAINERS.map(own).to_vec();
     // No answer lets the client reach a container that is cut off, so accept any.
     answers.retain(|(name, _)| {

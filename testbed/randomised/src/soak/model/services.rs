@@ -147,7 +147,7 @@ impl Model {
         backend: &Container,
     ) -> Prefer {
         if !self.follows_labels(network, name) {
-            return self.service(network, name).map(|service| service.prefer).unwrap_or_default();
+            return self.service(network, name).map_or_default(|service| service.prefer);
         }
         let replicas = self.backends(network, name).into_iter();
         let replicas = replicas.filter(|replica| replica.spec.project == backend.spec.project);

@@ -21,7 +21,7 @@ const BUFFER: usize = 32 << 10;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Ends an idle connection two minutes after its peer's last packet.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(60))
+    .with_time(Duration::from_mins(1))
     .with_interval(Duration::from_secs(10))
     .with_retries(6);
 
@@ -191,7 +191,7 @@ mod tests {
     async fn relayed(peers: impl AsyncFnOnce(TcpStream, TcpStream)) -> bool {
         let ((one, left), (right, other)) = (pair().await, pair().await);
         let both = async { tokio::join!(relay(left, right), peers(one, other)).0 };
-        time::timeout(Duration::from_secs(60), both).await.expect("the relay ends").is_ok()
+        time::timeout(Duration::from_mins(1), both).await.expect("the relay ends").is_ok()
     }
 
     /// Reads to the end, and returns the number of bytes and the error, if any.
@@ -260,6 +260,6 @@ mod tests {
     async fn vanished_peer_is_probed() {
         let side = Side::new(pair().await.0).unwrap();
         assert!(side.socket().keepalive().unwrap());
-        assert_eq!(side.socket().tcp_keepalive_time().unwrap(), Duration::from_secs(60));
+        assert_eq!(side.socket().tcp_keepalive_time().unwrap(), Duration::from_mins(1));
     }
 }

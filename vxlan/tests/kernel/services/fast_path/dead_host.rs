@@ -52,9 +52,7 @@ pub(super) async fn refuses_only_new_connections(site: &Site) {
             if let Some(error) = socket.take_error().unwrap() {
                 last.set(error.kind());
             }
-            (last.get() == ErrorKind::HostUnreachable)
-                .then_some(())
-                .ok_or_else(|| format!("{to}: {last:?}"))
+            (last.get() == ErrorKind::HostUnreachable).ok_or_else(|| format!("{to}: {last:?}"))
         })
     })
     .await;

@@ -50,7 +50,7 @@ impl References {
     pub(super) fn may_name(&self, tag: &str) -> bool {
         // An unknown part can hold the colon, so also try without the default that was added.
         self.0.iter().map(|reference| canonical_tag(reference)).any(|reference| {
-            let without_default = reference.strip_suffix(":latest").unwrap_or(&reference);
+            let without_default = reference.trim_suffix(":latest");
             matches(&reference, tag) || matches(without_default, tag)
         })
     }

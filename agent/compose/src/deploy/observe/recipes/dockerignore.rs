@@ -195,7 +195,7 @@ fn matches(pattern: &[char], name: &[char]) -> bool {
         ['*', '*'] => true,
         // Stands for any number of directories, including none.
         ['*', '*', rest @ ..] => {
-            let rest = rest.strip_prefix(&['/']).unwrap_or(rest);
+            let rest = rest.trim_prefix(&['/']);
             let starts_part = |index: &usize| *index == 0 || name[index - 1] == '/';
             (0..=name.len()).filter(starts_part).any(|index| matches(rest, &name[index..]))
         }

@@ -223,6 +223,8 @@ fn may_have_data(container: &Container) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
 
     use super::*;
@@ -239,6 +241,6 @@ mod tests {
         let tags: Vec<_> = tags_of(&project, "db").into_iter().collect();
         assert_eq!(tags, ["a@sha256:00", "db:latest", "tools:latest"]);
         assert_eq!(check_mounted_images(&project, "db"), Ok(()));
-        assert!(matches!(check_mounted_images(&project, "web"), Err(Refusal::MountedTag { .. })));
+        assert_matches!(check_mounted_images(&project, "web"), Err(Refusal::MountedTag { .. }));
     }
 }

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use weft_executor::{paths::Paths, protocol::images::Provenance};
 
 use super::{
@@ -75,7 +77,7 @@ fn database_decides_a_shared_tag() {
     let plan = site.places("web", [2]).places("db", [2]).plan();
 
     assert_eq!(supplies(&plan), ["v1 from h1 to h2"]);
-    assert!(matches!(&plan.notes[0], Note::MovedTag { has_data: false, .. }));
+    assert_matches!(&plan.notes[0], Note::MovedTag { has_data: false, .. });
 }
 
 #[test]
@@ -92,7 +94,7 @@ fn differing_replicas_are_named_and_left() {
         Site::pulled().runs("web", 1, "v1").runs("web", 2, "v2").places("web", [1, 2]).plan();
 
     assert!(plan.supplies.is_empty());
-    assert!(matches!(plan.notes[..], [Note::ReplicasDiffer { .. }]));
+    assert_matches!(plan.notes[..], [Note::ReplicasDiffer { .. }]);
 }
 
 #[test]
@@ -152,7 +154,7 @@ fn image_that_was_loaded_here_reaches_the_other_replicas_or_is_named() {
 
     let plan = Site::pulled().runs("web", 2, "v1").tags(1, "v2").places("web", [2]).plan();
     assert!(plan.supplies.is_empty());
-    assert!(matches!(plan.notes[..], [Note::NewerHere { .. }]));
+    assert_matches!(plan.notes[..], [Note::NewerHere { .. }]);
 }
 
 #[test]
@@ -265,7 +267,7 @@ fn unrecorded_image_is_built_once_unless_its_service_has_data() {
     assert_eq!(supplies(&unrecorded("web", 1)), ["build on h1 for Unrecorded to h1"]);
     for host in [1, 2] {
         let plan = unrecorded("db", host);
-        assert!(matches!(plan.supplies[0].supplier, Supplier::Existing { .. }));
+        assert_matches!(plan.supplies[0].supplier, Supplier::Existing { .. });
         assert!(plan.supplies[0].record.as_ref().unwrap().is_assumed);
         assert_eq!(plan.notes, [Note::Unrecorded { service: "db".into() }]);
     }
@@ -395,10 +397,7 @@ fn image_may_take_only_its_own_services_secret() {
     let site = || Site::built("sources").places("db", [2]);
 
     assert!(!site().exposing(&secret).plan().supplies[0].record.as_ref().unwrap().has_data);
-    assert!(matches!(
-        site().places("web", [3]).exposing(&secret).refusal(),
-        Refusal::Exposed { .. }
-    ));
+    assert_matches!(site().places("web", [3]).exposing(&secret).refusal(), Refusal::Exposed { .. });
 }
 
 #[test]
@@ -406,7 +405,7 @@ fn secret_does_not_pass_between_other_hosts_either() {
     let secret = Exposure::Secret { ignore: ignore_line(), users: ["db".into()].into() };
     let site = || Site::built("sources").runs("db", 2, "v1").places("db", [2]).places("web", [3]);
 
-    assert!(matches!(site().exposing(&secret).refusal(), Refusal::Exposed { .. }));
+    assert_matches!(site().exposing(&secret).refusal(), Refusal::Exposed { .. });
     assert_eq!(supplies(&site().exposing(&data()).plan()), ["v1 from h2 to h3"]);
 }
 
@@ -438,7 +437,7 @@ fn move_does_not_take_the_sources_away() {
     assert_eq!(supplies(&site.plan()), ["v1 from h1 to h2"]);
 
     site.0.leaving = mounts;
-    assert!(matches!(site.refusal(), Refusal::MovedSources { .. }));
+    assert_matches!(site.refusal(), Refusal::MovedSources { .. });
 }
 
 #[test]

@@ -211,7 +211,7 @@ impl Host {
             None => network.id,
         };
 
-        let mut volumes = self.remove(&service.name).map(|old| old.volumes).unwrap_or_default();
+        let mut volumes = self.remove(&service.name).map_or_default(|old| old.volumes);
         for &mount in &service.mounts {
             if mount == Mount::NamedVolume {
                 volumes.insert(mount, service.volume());

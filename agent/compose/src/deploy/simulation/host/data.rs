@@ -39,7 +39,7 @@ impl Host {
                 self.existing(&request.path).and_then(|_| respond(4096))
             }
             Request::OutlineData(request) => {
-                respond(self.data.get(&request.path).map(digest).unwrap_or_default())
+                respond(self.data.get(&request.path).map_or_default(digest))
             }
             Request::DigestData(request) => {
                 self.existing(&request.path).map(digest).and_then(respond)

@@ -289,7 +289,7 @@ fn settings() -> Vec<(Label, Box<Service>)> {
 /// Returns the numbers of the probes that `value` admits, if `field` controls access.
 fn access(field: &Field, value: Option<&String>) -> Option<BTreeSet<usize>> {
     fn list<T: serde::de::DeserializeOwned>(value: Option<&String>) -> Vec<T> {
-        value.map(|text| fields::decode(text).unwrap()).unwrap_or_default()
+        value.map_or_default(|text| fields::decode(text).unwrap())
     }
     let probes: Vec<bool> = match field {
         Field::Published(first, _) => {

@@ -28,7 +28,7 @@ impl Trace<'_> {
         let from = &self.local.endpoint.name;
         match echo(&self.sandbox, ip, SMALL).await {
             Ok(echo) if echo.largest.is_some() => {
-                let time = echo.round_trip.map(milliseconds).unwrap_or_default();
+                let time = echo.round_trip.map_or_default(milliseconds);
                 self.steps.passed("probe", format!("{ip} replies to a ping from {from} in {time}"));
             }
             Ok(_) => {

@@ -127,7 +127,7 @@ fn crash_remedy(crash: &Crash, network: &Label, node: &str) -> String {
 }
 
 fn in_project(endpoint: &Endpoint) -> String {
-    endpoint.project().map(|project| format!(" in project {project}")).unwrap_or_default()
+    endpoint.project().map_or_default(|project| format!(" in project {project}"))
 }
 
 fn subject(network: &Network, service: &ServiceView<'_>) -> String {

@@ -23,7 +23,7 @@ impl Clients {
         let mut attributed = BTreeSet::new();
         for ((network, address), name) in queries {
             // The service is the first label after `tasks.`, or after an SRV query's `_http._tcp.`.
-            let service = name.strip_prefix("tasks.").unwrap_or(name);
+            let service = name.trim_prefix("tasks.");
             let service =
                 service.split('.').find(|label| !label.starts_with('_')).unwrap_or(service);
 

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -106,7 +108,7 @@ fn unreachable_host_blocks_only_a_move() {
 fn replicas_keep_their_own_data() {
     let mut situation =
         Situation { before: nodes([1, 2]), ..moving([in_use(), in_use(), empty()]) };
-    assert!(matches!(situation.plan(), Err(PlanError::SeveralCopies(_))));
+    assert_matches!(situation.plan(), Err(PlanError::SeveralCopies(_)));
 
     situation.after = nodes([1, 2, 3]);
     assert_eq!(steps(&situation), "Adopt 1, Adopt 2, Open 3");

@@ -44,7 +44,7 @@ test-dashboard: deps engine-deps lab-build ## Test the dashboard in Chromium
 	$(SUITE) 'ignored($@)'
 
 RELEASE_SUITES += test-recipes
-test-recipes.reads = $(call tests,services) docs/guides/ingress.md docs/guides/nat-and-vpns.md docs/reference/proxies.md \
+test-recipes.reads = $(call tests,services) docs/guides/ingress.md docs/guides/outside-access.md docs/reference/proxies.md \
 	docs/guides/health-checks.md
 test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@)' $(IN_PARALLEL)
@@ -64,14 +64,14 @@ record-facts: deps engine-deps application-deps current-programs lab-build ## Re
 	$(SUITE) 'ignored(test-deploy) & test(facts_of_deployments)'
 
 RELEASE_SUITES += test-deploy
-test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-stores.md docs/guides/fixed-source-address.md
+test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-stores.md docs/guides/outside-access.md
 test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and a sample of interruptions; SEED=... repeats a run
 	@deploy/deps.sh ssh registry web
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
 	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 RELEASE_SUITES += test-systemd
-test-systemd.reads = $(call tests,operator) docs/guides/upgrades.md
+test-systemd.reads = $(call tests,operator) docs/guides/upgrades.md docs/guides/other-runtimes.md
 test-systemd: deps engine-deps current-programs lab-build ## Test the main features and restarts under the systemd unit, weft node add and weft node upgrade
 	@deploy/deps.sh packages
 	testbed/programs/systemd-tree target/systemd
@@ -133,8 +133,8 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 	$(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 NIGHTLY_SUITES += test-engines-next
-test-engines-next.reads = $(call tests,docker cni podman) docs/*/docker.md docs/*/podman.md docs/*/compose.md \
-	docs/guides/nomad.md docs/reference/cni.md
+test-engines-next.reads = $(call tests,docker cni podman) docs/*/docker.md docs/*/compose.md \
+	docs/guides/other-runtimes.md
 # These tests of `make test-all` run again with the newer Docker.
 ALSO_WITH_DOCKER_28 = binary(docker) & (test(boot::) | test(calls::) | test(compose::check) | test(spread::) \
 	| test(lost_networks::) | test(differential::) | test(daemons_default_binding) | test(releases::))
@@ -172,7 +172,7 @@ soak: deps engine-deps randomised-build ## Run random operations and faults on r
 NIGHTLY_SUITES += test-properties
 # Some unit tests compare the code with its reference.
 test-properties.reads = $(LAB) dns/tests/* gossip/tests/* gossip/*/tests/* vxlan/tests/* vxlan/tunnel/tests/* testbed/sim/* \
-	$(patsubst %,docs/reference/%.md,cli findings metrics) docs/internals/encryption.md
+	$(patsubst %,docs/reference/%.md,cli findings metrics) docs/guides/networks.md docs/internals/encryption.md
 test-properties: deps ## Run the property tests from a new seed; SEED=n repeats a run
 	PROPTEST_RNG_SEED=$(SEED) $(SUITE) 'kind(lib) | binary(machine) | binary(resolver) | binary(projects)' --test-threads 8
 

@@ -10,7 +10,7 @@ use weft_testbed::{Block, Engine as _, eventually};
 use self::cluster::{Cluster, DEPLOY, Task};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
-const REFERENCE: &str = include_str!("../../../docs/reference/cni.md");
+const GUIDE: &str = include_str!("../../../docs/guides/other-runtimes.md");
 
 #[test]
 #[ignore = "needs Nomad: run `make test-engines-next`"]
@@ -50,20 +50,21 @@ fn shipped_job_runs_and_survives_a_reboot() -> anyhow::Result<()> {
 /// Starts the shipped job with the guide's commands, and checks the output that it shows.
 fn follow_guide(cluster: &Cluster) -> anyhow::Result<()> {
     let job = format!("{DEPLOY}/nomad/shop.nomad.hcl");
-    let blocks = Block::read("../docs/guides/nomad.md".as_ref())?;
+    let blocks = Block::read("../docs/guides/other-runtimes.md".as_ref())?;
     let excerpt = blocks.iter().find(|block| block.text.starts_with("network {"));
     let shipped = fs::read_to_string(&job)?;
     for line in excerpt.context("the guide selects no network")?.text.lines() {
         ensure!(shipped.lines().any(|it| it.trim() == line.trim()), "the job lacks `{line}`");
     }
-    for block in blocks.iter().filter(|block| block.language == "sh") {
-        for (index, command) in block.commands() {
-            if let Some(arguments) = command.strip_prefix("nomad ") {
-                cluster.nomad(&arguments.replace("shop.nomad.hcl", &job))?;
-            } else {
-                let host = cluster.lab.host(index);
-                eventually(TIMEOUT, &command, || block.check_output(&host.sh(&command)?))?;
-            }
+
+    let block = blocks.iter().find(|block| block.text.starts_with("nomad job run"));
+    let block = block.context("the guide runs no job")?;
+    for (index, command) in block.commands() {
+        if let Some(arguments) = command.strip_prefix("nomad ") {
+            cluster.nomad(&arguments.replace("shop.nomad.hcl", &job))?;
+        } else {
+            let host = cluster.lab.host(index);
+            eventually(TIMEOUT, &command, || block.check_output(&host.sh(&command)?))?;
         }
     }
     Ok(())
@@ -119,7 +120,7 @@ fn portmap_chain_works(cluster: &Cluster) -> anyhow::Result<()> {
     ensure!(links == ["eth0", "lo", "weft0"].into(), "{links:?}");
     task.docker.ping(&task.container, &cluster.lab.router().to_string())?;
     eventually(TIMEOUT, "web.shop responds", || task.get("web.shop"))?;
-    let rule = REFERENCE.lines().find_map(|line| line.strip_prefix("# iptables "));
+    let rule = GUIDE.lines().find_map(|line| line.strip_prefix("# iptables "));
     task.docker.host().sh(&format!("iptables {}", rule.context("the page has no rule")?))?;
     serves(cluster, &task, 8081, "default mapped")
 }

@@ -16,10 +16,7 @@ use anyhow::{Context as _, bail, ensure};
 use weft_testbed::{Daemon, Docker, Engine as _, Lab, current_program, eventually};
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/docker/differential");
-const MANUAL: &str = concat!(
-    include_str!("../../../docs/guides/docker.md"),
-    include_str!("../../../docs/reference/docker.md")
-);
+const MANUAL: &str = include_str!("../../../docs/guides/docker.md");
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]

@@ -4,9 +4,9 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Block, Container, Daemon, Docker, Host, IMAGE, Lab, Stop, eventually};
+use weft_testbed::{Block, Container, Daemon, Docker, Host, IMAGE, Lab, Note, Stop, eventually};
 
-const GUIDE: &str = "../docs/guides/nat-and-vpns.md";
+const GUIDE: &str = "../docs/guides/encryption.md";
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[test]
@@ -121,7 +121,8 @@ const ROUTER_CHAINS: &str = "add table ip nat
 fn guide_blocks(for_tailscale: bool) -> anyhow::Result<Vec<Block>> {
     let mut blocks = Block::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join(GUIDE))?;
     blocks.retain(|it| it.language == "sh" && it.text.contains("tailscale0") == for_tailscale);
-    blocks.retain(|block| !block.text.contains("wg-quick"));
+    // The page's other blocks run on an ordinary cluster, in `documentation.rs`.
+    blocks.retain(|block| block.notes.iter().any(|note| matches!(note, Note::NotRun(_))));
     Ok(blocks)
 }
 

@@ -1,4 +1,4 @@
-//! Follows docs/guides/move-to-a-new-network.md while clients send requests to every host.
+//! Follows `deploy/examples/move-network` while clients send requests to every host.
 
 use std::{
     io::{Read as _, Write as _},
@@ -15,6 +15,7 @@ use weft_testbed::{
     Block, Docker, Engine as _, IMAGE, Lab, eventually, in_network_namespace, pace,
 };
 
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/examples/move-network");
 const SOON: Duration = Duration::from_mins(1);
 const PORT: u16 = 8080;
 /// The prefixes of the two networks' addresses.
@@ -34,9 +35,7 @@ hostname -i
 
 #[test]
 fn guide_loses_no_request() -> anyhow::Result<()> {
-    let page =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/move-to-a-new-network.md");
-    let blocks = Block::read(&page)?;
+    let blocks = Block::read(&Path::new(EXAMPLE).join("README.md"))?;
     let lab = Lab::cluster(3)?;
     let _dockers = [docker(&lab, 1)?, docker(&lab, 2)?];
     start_application(&lab)?;
@@ -88,10 +87,8 @@ fn start_application(lab: &Lab) -> anyhow::Result<()> {
 
 /// Runs each command of the guide once, except the checks that it tells the reader to repeat.
 fn follow(lab: &Lab, blocks: &[Block]) -> anyhow::Result<()> {
-    let rules = blocks.iter().find(|block| block.language == "nft");
-    let rules = &rules.context("the guide has no nftables rules")?.text;
     for host in lab.hosts() {
-        host.sh(&format!("cat >/run/move.nft <<'END'\n{rules}\nEND"))?;
+        host.sh(&format!("cp {EXAMPLE}/move.nft /run"))?;
     }
     blocks.iter().filter(|block| block.language == "sh").try_for_each(|block| run_block(lab, block))
 }

@@ -1,4 +1,4 @@
-//! Runs the commands of the Podman guide, and checks the output that it shows.
+//! Runs the commands of the manual's section on Podman, and checks the output that it shows.
 
 use std::{env, time::Duration};
 
@@ -14,8 +14,8 @@ fn guide_connects_containers_across_hosts() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let podmans = [start(&lab, 1)?, start(&lab, 2)?];
     let mut transcript = String::new();
-    let blocks = Block::read("../docs/guides/podman.md".as_ref())?;
-    for block in blocks.iter().filter(|block| block.language == "sh") {
+    let blocks = Block::read("../docs/guides/other-runtimes.md".as_ref())?;
+    for block in blocks.iter().filter(|block| block.text.contains("# podman ")) {
         let mut printed = String::new();
         for (index, command) in block.commands() {
             let (podman, cgroup) = &podmans[usize::from(index) - 1];

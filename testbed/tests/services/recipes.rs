@@ -259,7 +259,7 @@ fn laptop_reaches_containers_through_wireguard() -> anyhow::Result<()> {
         let text = values.iter().fold(template, |text, (word, value)| text.replace(word, value));
         fs::write(lab.dir().join(name), text)?;
     }
-    for (index, command) in block_with("guides/nat-and-vpns.md", "wg-quick")?.commands() {
+    for (index, command) in block_with("guides/outside-access.md", "wg-quick")?.commands() {
         lab.host(index).sh(&format!("cd {dir}; {command}"))?;
     }
     laptop.sh(&format!(

@@ -24,7 +24,7 @@ mod tests {
 
     #[test]
     fn manual_lists_the_same_differences() {
-        let page = include_str!("../../../../docs/reference/docker.md");
+        let page = include_str!("../../../../docs/guides/docker.md");
         let table = page.lines().skip_while(|line| *line != "| Request | Reason |").skip(2);
         let rows: Vec<_> = table.take_while(|line| !line.is_empty()).collect();
         assert_eq!(rows, ALL.map(|it| format!("| {} |", it.text.join(" | "))));

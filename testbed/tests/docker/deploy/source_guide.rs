@@ -1,4 +1,5 @@
-//! Runs `docs/guides/fixed-source-address.md` as printed, and checks which address the partner sees.
+//! Follows the manual's recipe for a fixed source address, and checks which address the partner
+//! sees.
 
 use std::{fs, io::Write as _, net::TcpListener, path::Path, thread};
 
@@ -8,6 +9,8 @@ use weft_testbed::{Block, Daemon, Lab, eventually, in_network_namespace};
 use super::site::{IDLE, Site, TIMEOUT};
 
 const PARTNER: &str = "api.partner.example";
+const SERVICE: &str = include_str!("../../../../deploy/examples/fixed-source/compose.yaml");
+const CONFIG: &str = include_str!("../../../../deploy/examples/fixed-source/haproxy.cfg");
 
 /// Builds the image `haproxy` from this machine's program.
 const HAPROXY_IMAGE: &str = r#"
@@ -21,9 +24,10 @@ docker rm base"#;
 #[test]
 #[ignore = "needs current Compose, SSH and HAProxy: run `make test-deploy`"]
 fn partner_sees_only_the_relays_host() -> anyhow::Result<()> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/fixed-source-address.md");
-    let blocks = Block::read(&page)?;
-    let [service, config, deploy, restrict] = &blocks[..] else {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/outside-access.md");
+    let mut blocks = Block::read(&page)?;
+    blocks.retain(|block| block.text.contains("relay"));
+    let [deploy, restrict] = &blocks[..] else {
         anyhow::bail!("the guide has other blocks: {blocks:#?}")
     };
 
@@ -35,9 +39,9 @@ fn partner_sees_only_the_relays_host() -> anyhow::Result<()> {
     site.write_project(&format!("services:\n{application}"))?;
     site.deploy("--place web=h1,h2")?.ok()?;
 
-    site.write_project(&format!("{}\n{application}", service.text))?;
-    let config = config.text.replace("192.0.2.53", &site.lab.host(1).address().to_string());
-    fs::write(site.directory(1).join("haproxy.cfg"), config + "\n")?;
+    site.write_project(&format!("{SERVICE}{application}"))?;
+    let config = CONFIG.replace("192.0.2.53", &site.lab.host(1).address().to_string());
+    fs::write(site.directory(1).join("haproxy.cfg"), config)?;
     follow(&site, deploy)?;
 
     // A connection to the partner's address bypasses the relay, like any other outbound traffic.

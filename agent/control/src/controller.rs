@@ -487,6 +487,7 @@ impl Controller {
         // Run several rounds, because one can create work for the next: the node may delegate a
         // block to itself, or release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
+            // Derive the cluster first, because most of the steps below read it.
             self.refresh_cluster();
             self.record_failovers();
             self.record_ignored_checks();
@@ -499,16 +500,27 @@ impl Controller {
             self.drop_stale_listings();
             self.drop_removed_networks();
 
+            // Take in the delegated blocks first, so that waiting requests can use them in this
+            // round. Then reserve the orphans' addresses, before a request can be given one.
             self.step_spaces();
             self.reserve_for_orphans();
             self.grant_pending();
+            // Elect after all steps that begin an attach or a detach, and before the write. An
+            // attach makes only a provisional choice, which must not reach the disk.
             self.elect_default_routes();
             self.release_unused_vips();
             self.acknowledge();
 
+            // Write after the steps above, so that one write stores all their changes, including
+            // the drain acks. The outputs derive from the durable state, so they show those changes
+            // only in the pass that follows the write. Health and exits are the exception, and must
+            // be recorded above to go out in this round.
             self.write();
             self.emit_outputs();
 
+            // Both steps compare the data plane's status with the desired state, so they follow
+            // `emit_outputs`. Against the previous desired state, a port change would count as
+            // applied before the kernel has it. Their own changes need the next round's write.
             let ports_cleared = self.answer_port_changes();
             let has_new_acks = self.acknowledge();
             let needs_another_round = ports_cleared
@@ -520,8 +532,12 @@ impl Controller {
             }
         }
 
+        // Emit the names once the rounds have settled, and before the responses, because the client
+        // of an attach expects its name to resolve.
         self.emit_dns();
         self.resync_ports();
+        // Start kernel work after `emit_outputs`, because the data plane accepts an attach only for
+        // a network in its desired state.
         self.start_kernel_work();
         // Write once more, because a response is held until all earlier changes are on disk. The
         // last round may have queued a response after its own write, and no other event would start

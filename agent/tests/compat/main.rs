@@ -1,6 +1,6 @@
 //! Compatibility with earlier releases, checked without a running agent.
 //!
-//! See `docs/internals/compatibility.md`.
+//! See `docs/internals/testing.md`.
 
 mod golden;
 #[path = "../../../testbed/tests/compat/snapshot.rs"]

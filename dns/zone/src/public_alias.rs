@@ -2,7 +2,8 @@
 //!
 //! A user can give a container a site's real name, such as `shop.example.com`, as an alias or a
 //! hostname. weft overrides only the addresses of such a *public alias*, and only while a container
-//! has it. All other names belong to the cluster alone.
+//! has it. All other names belong to the cluster alone. An upstream NXDOMAIN for an alias becomes
+//! an empty answer, because a cache would apply it to the addresses too.
 //!
 //! An endpoint's record does not mark the aliases that weft has added, such as `db.shop`, so this
 //! module recognises them by their form.

@@ -1,7 +1,7 @@
 //! Wire encoding of the anti-entropy messages: digests, digest hashes and deltas.
 //!
 //! The encoding is that of chitchat 0.11, extended with digest hashes. See
-//! docs/internals/wire-formats.md. The decoder rejects a whole message if a key is not printable
+//! docs/internals/formats.md. The decoder rejects a whole message if a key is not printable
 //! ASCII, or if a version is out of order or close to overflow, so that none of its content is
 //! relayed.
 

@@ -1,4 +1,4 @@
-//! A randomised test of unmodified applications. See `docs/internals/applications.md`.
+//! A randomised test of unmodified applications. See `docs/internals/testing.md`.
 //!
 //! ```text
 //!                       ┌─► one host with a Docker bridge ◄─┐

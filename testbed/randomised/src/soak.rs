@@ -1,4 +1,4 @@
-//! A randomised test of real clusters. See `docs/internals/soak.md`.
+//! A randomised test of real clusters. See `docs/internals/testing.md`.
 //!
 //! ```text
 //!   generator ── Step ──► world ──► agents, Docker, the kernel

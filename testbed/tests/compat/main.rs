@@ -1,6 +1,6 @@
 //! Compatibility with earlier releases, checked against real agents.
 //!
-//! See `docs/internals/compatibility.md`.
+//! See `docs/internals/testing.md`.
 
 mod compose;
 mod recording;

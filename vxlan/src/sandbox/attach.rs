@@ -425,6 +425,9 @@ pub(crate) fn choose_name(
 }
 
 /// Returns the temporary name of the veth peer, used until the engine renames it.
+///
+/// An interface that the agent recreates in a Docker container keeps this name, because Docker does
+/// not report its own. A guessed `ethN` could be the name that Docker uses for another network.
 pub(crate) fn temporary_name(endpoint: EndpointId) -> String {
     format!("wfp{}", endpoint.short())
 }

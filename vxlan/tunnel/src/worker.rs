@@ -3,6 +3,9 @@
 //! Each queue has a sealing worker, which encrypts frames from the TAPs, and an opening worker,
 //! which decrypts packets from the queue's socket. Both read snapshots of networks, routes and
 //! sessions, and report events to the control thread.
+//!
+//! The workers are not pinned. Pinning them to the core on which packets arrive saves no CPU time,
+//! and lets a real-time process on that core stall the tunnel.
 
 mod open_worker;
 mod remotes;

@@ -82,7 +82,7 @@ impl ResolverOptions {
     /// Generates `resolv.conf`. With `ndots:0`, short names are resolved in the cluster before the
     /// search domains, where a wildcard record could match them. The search list includes the
     /// cluster's domain for resolvers that never send single-label queries, such as
-    /// systemd-resolved.
+    /// systemd-resolved. Docker sets `ndots:0` too, and musl then ignores the search domains.
     fn resolv_conf(&self, host_search: &[String], attached: &[Attached]) -> String {
         let mut resolvers: Vec<IpAddr> = Vec::new();
         for resolver in attached.iter().flat_map(|attached| &attached.resolvers) {

@@ -167,6 +167,9 @@ pub(crate) fn has_several_nodes(cluster: &Cluster) -> bool {
 }
 
 /// Returns the index of the subnet at which the search for the network `name` starts.
+///
+/// The index is a hash of the name, so hosts that create one name at once choose the same subnet.
+/// Two different names collide in one case of 128, which `subnet-overlap` reports.
 pub(crate) fn first_candidate(name: &Label) -> usize {
     usize::from(NetworkId::from([0; 16]).digest(name.as_str().as_bytes())[0]) % HALF_OF_POOL
 }

@@ -38,6 +38,7 @@ type SeriesByTarget = BTreeMap<(Destination, Option<PolicyPort>), Series>;
 
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Destination {
+    /// A domain, whose attempts form one series because its addresses may rotate.
     Domain(Domain),
     /// An address that a domain policy cannot allow, with the domain that resolved to it, if any.
     Address(IpAddr, Option<Domain>),

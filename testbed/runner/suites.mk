@@ -44,7 +44,7 @@ test-dashboard: deps engine-deps lab-build ## Test the dashboard in Chromium
 	$(SUITE) 'ignored($@)'
 
 RELEASE_SUITES += test-recipes
-test-recipes.reads = $(call tests,services) docs/guides/ingress.md docs/guides/outside-access.md docs/reference/proxies.md \
+test-recipes.reads = $(call tests,services) docs/guides/ingress.md docs/guides/outside-access.md \
 	docs/guides/health-checks.md
 test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@)' $(IN_PARALLEL)
@@ -64,7 +64,7 @@ record-facts: deps engine-deps application-deps current-programs lab-build ## Re
 	$(SUITE) 'ignored(test-deploy) & test(facts_of_deployments)'
 
 RELEASE_SUITES += test-deploy
-test-deploy.reads = $(call tests,docker) docs/*/compose*.md docs/*/replicated-stores.md docs/guides/outside-access.md
+test-deploy.reads = $(call tests,docker) docs/*/compose*.md deploy/examples/redis-sentinel/* docs/guides/outside-access.md
 test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and a sample of interruptions; SEED=... repeats a run
 	@deploy/deps.sh ssh registry web
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \

@@ -164,6 +164,15 @@ impl Site {
         Page::parse(&self.outside().exec(&["sh", "-c", &command])?.stderr)
     }
 
+    /// Checks that `host` presents a certificate from pebble that is valid for `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the TLS handshake fails.
+    pub fn verify_certificate(&self, host: &Host, name: &str) -> anyhow::Result<()> {
+        self.outside().sh(&format!("{} https://{name}/", self.acme.client(host))).map(drop)
+    }
+
     /// Waits until requests through `host` reach `count` different backends, and returns one page
     /// from each.
     ///

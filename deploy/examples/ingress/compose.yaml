@@ -1,5 +1,8 @@
 # https://shop.test on every host. Each Traefik balances over the replicas on all hosts, and obtains
 # its own certificate with a DNS-01 challenge. See docs/guides/ingress.md.
+#
+# All proxies use the same TXT record for a name. If your DNS provider deletes that whole record after
+# a challenge, simultaneous requests fail, so add the proxies one at a time.
 name: shop
 
 services:
@@ -44,6 +47,9 @@ services:
       traefik.http.routers.shop.rule: Host(`shop.test`)
       traefik.http.routers.shop.entrypoints: https
       traefik.http.routers.shop.tls.certresolver: ca
+      # For a wildcard certificate:
+      # traefik.http.routers.shop.tls.domains[0].main: shop.test
+      # traefik.http.routers.shop.tls.domains[0].sans: "*.shop.test"
       traefik.http.routers.shop.middlewares: shop-retry
       traefik.http.middlewares.shop-retry.retry.attempts: "3"
 

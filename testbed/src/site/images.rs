@@ -120,6 +120,8 @@ impl Image {
 /// Adds the program, the CA's certificate and the files that the programs need to the test image.
 /// nginx reports its host name and the `X-Forwarded-For` header in the response's headers.
 /// PostgreSQL creates its database at the first start, as the official image does.
+/// `set-txt` is Traefik's DNS provider. With `DELETE_TXT=true`, it deletes all values of the record
+/// after a challenge, as some real providers do.
 const SCRIPT: &str = r#"
 name=$1 out=$2 PATH=$3:$PATH base=$4 ca=$5 dns=$6 root=$2.root
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
@@ -160,6 +162,7 @@ fi
 cat >"$root/bin/set-txt" <<END
 #!/bin/sh
 [ "\$1" != present ] || wget -qO- --post-data "{\"host\": \"\$2\", \"value\": \"\$3\"}" $dns/set-txt
+[ "\$1 \$DELETE_TXT" != "cleanup true" ] || wget -qO- --post-data "{\"host\": \"\$2\"}" $dns/clear-txt
 END
 chmod +x "$root/bin/set-txt"
 cat >"$root/etc/nginx.conf" <<'END'

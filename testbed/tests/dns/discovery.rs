@@ -112,7 +112,7 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     let scraper = lab.host(1);
     scraper.weft("expose appnet")?.ok()?;
 
-    let prometheus = Prometheus::start(scraper)?;
+    let prometheus = Prometheus::start(scraper, "scrape/prometheus.yml")?;
     let all: BTreeSet<String> =
         ["c1", "c2", "c3", "h1", "h2", "h3"].into_iter().map(str::to_owned).collect();
 
@@ -162,6 +162,27 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     expected.insert("h4".into());
     prometheus.wait_for_targets(&(&expected - &down))?;
     drop(prometheus);
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn prometheus_scrapes_exporters_with_host_networking() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let mut exporters = Vec::new();
+    for host in lab.hosts() {
+        let dir = text(host.dir());
+        let config = format!("{dir}/nginx.conf");
+        fs::write(&config, EXPORTER.replace("DIR", &dir).replace("/stats", "/metrics"))?;
+        exporters.push(Daemon::start(host, "exporter", &["nginx", "-p", &dir, "-c", &config])?);
+    }
+
+    let prometheus = Prometheus::start(lab.host(1), "scrape/host-exporters.yml")?;
+
+    for host in lab.hosts() {
+        prometheus.wait_for_sample("weft_example", host.name())?;
+    }
+    drop((prometheus, exporters));
     lab.finish();
     Ok(())
 }
@@ -351,15 +372,15 @@ http {
 }
 ";
 
-/// A Prometheus server that uses the example configuration with shorter intervals.
+/// A Prometheus server that uses an example configuration with shorter intervals.
 struct Prometheus {
     host: Arc<Host>,
     daemon: Daemon,
 }
 
 impl Prometheus {
-    fn start(host: &Arc<Host>) -> anyhow::Result<Self> {
-        let config = fs::read_to_string(example("scrape/prometheus.yml"))?;
+    fn start(host: &Arc<Host>, path: &str) -> anyhow::Result<Self> {
+        let config = fs::read_to_string(example(path))?;
         let config = config
             .replace("- url:", "- refresh_interval: 1s\n        url:")
             .replace("scrape_interval: 15s", "scrape_interval: 1s");

@@ -77,18 +77,20 @@ fn tutorial_spreads_a_project_within_eight_commands() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The page needs no remedies, because every finding's message has one.
 #[test]
-fn findings_are_sorted_and_have_remedies() -> anyhow::Result<()> {
+fn findings_are_sorted_and_explained() -> anyhow::Result<()> {
     let text = fs::read_to_string(root()?.join("docs/reference/findings.md"))?;
     let mut last = "";
     for row in text.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<_> = row.trim_matches('|').split('|').map(str::trim).collect();
-        let [id, _severity, _meaning, remedy] = cells[..] else {
-            anyhow::bail!("this row needs an ID, a severity, a meaning and a remedy: {row}");
+        let [id, "Error" | "Warning", meaning] = cells[..] else {
+            anyhow::bail!("this row needs an ID, a severity and a meaning: {row}");
         };
+
         let id = id.trim_matches('`');
         ensure!(last < id, "{id} must precede {last}");
-        ensure!(!remedy.is_empty(), "{id} has no remedy");
+        ensure!(!meaning.is_empty(), "{id} has no meaning");
         last = id;
     }
     ensure!(!last.is_empty(), "found no findings");

@@ -82,7 +82,7 @@ fn follow_guide(site: &Tutorial) -> anyhow::Result<()> {
     ensure!(unset.contains("GRAFANA_PASSWORD"), "{unset}");
 
     follow(site, &block_with(MONITORING, "--place node-exporter")?)?;
-    follow(site, &block_with("reference/monitoring.md", "deny monitornet")?)?;
+    follow(site, &block_with(MONITORING, "deny monitornet")?)?;
 
     let compose = site.sh(1, "cat monitoring/compose.yaml")?;
     let compose = merge(&compose, &block_with(MONITORING, "external: true")?.text);

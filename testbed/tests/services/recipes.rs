@@ -8,6 +8,7 @@ mod grpc;
 mod http3;
 mod mariadb;
 mod sticky;
+mod wildcard;
 
 use std::{collections::BTreeSet, fs, time::Duration};
 

@@ -71,7 +71,7 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     follow(&site, remove_first)?;
     site.sh(4, "scp -r h2:news .")?;
     follow(&site, start)?;
-    follow(&site, &block_with("reference/monitoring.md", "scp -r")?)?;
+    follow(&site, &block_with(MONITORING, "scp -r")?)?;
     monitor_again(&site, 4)?;
     is_working(&site, [4, 2, 3])?;
     denies_other_connections(&site)?;
@@ -212,7 +212,7 @@ pub(super) fn is_working(site: &Tutorial, hosts: [u8; 3]) -> anyhow::Result<()> 
 
 /// Deploys the monitoring project after a host was replaced, with host `first` in the role of h1.
 fn monitor_again(site: &Tutorial, first: u8) -> anyhow::Result<()> {
-    let mut block = block_with("reference/monitoring.md", "--place grafana=")?;
+    let mut block = block_with(MONITORING, "--place grafana=")?;
     block.text = block.text.replace("h1", &format!("h{first}"));
     follow(site, &block)
 }

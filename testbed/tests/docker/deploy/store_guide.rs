@@ -1,4 +1,4 @@
-//! Runs `docs/guides/replicated-stores.md` as printed, and checks who can reach the store.
+//! Runs `deploy/examples/redis-sentinel` as printed, and checks who can reach the store.
 
 use std::{fs, path::Path};
 
@@ -17,20 +17,16 @@ docker commit base redis && docker rm base";
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn isolated_store_fails_over() -> anyhow::Result<()> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/replicated-stores.md");
-    let blocks = Block::read(&page)?;
-    let of = |language| blocks.iter().filter(move |block| block.language == language);
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/redis-sentinel");
+    let page = example.join("README.md");
 
     let site = Site::start(3, "store")?;
     for host in 1..=3 {
         site.sh(host, REDIS_IMAGE)?;
     }
-    fs::write(
-        site.directory(1).join("compose.yaml"),
-        &of("yaml").next().context("no project")?.text,
-    )?;
+    fs::copy(example.join("compose.yaml"), site.directory(1).join("compose.yaml"))?;
 
-    for block in of("sh") {
+    for block in Block::read(&page)? {
         let mut printed = Vec::new();
         for (host, command) in block.commands() {
             let run = || site.sh(host.into(), &command);

@@ -3,7 +3,8 @@
 use anyhow::{Context as _, ensure};
 use weft_testbed::eventually;
 
-use super::scene::{Scene, TIMEOUT, block};
+use super::scene::{Scene, TIMEOUT, recipe};
+use crate::examples::example;
 
 /// The stand-in for Cloudflare's list, which contains [`EDGE`] and not [`STRANGER`].
 const RANGES: &str = "198.51.100.0/28\n\n2001:db8::/32";
@@ -22,9 +23,15 @@ fn only_the_edge_connects_and_names_the_visitor() -> anyhow::Result<()> {
         ensure!(seen_address(&scene, EDGE, host)? == "198.51.100.1");
     }
 
+    let script = example("cloudflare/allow-ranges.sh").display().to_string();
+    scene.save("cloudflare.txt", "\n")?;
+    let refusal = scene.sh(1, &format!("! {script} 2>&1"))?;
+    ensure!(refusal.contains("no address ranges"), "{refusal}");
+
     scene.save("cloudflare.txt", RANGES)?;
-    scene.sh(1, &block("--allow-from")?)?;
-    let nginx = scene.nginx("proxy", &format!("{}\n{site}", block("real_ip_header")?))?;
+    scene.sh(1, &script)?;
+    let real_ip = recipe("cloudflare/nginx-real-ip.conf")?;
+    let nginx = scene.nginx("proxy", &format!("{real_ip}\n{site}"))?;
     scene.sh(1, &format!("{nginx} -s reload"))?;
 
     for host in [1, 2] {

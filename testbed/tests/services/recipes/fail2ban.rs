@@ -3,7 +3,7 @@
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Daemon, eventually};
 
-use super::scene::{Scene, TIMEOUT, block, label};
+use super::scene::{Scene, TIMEOUT, label, recipe};
 
 const BYSTANDER: u8 = 100;
 
@@ -15,7 +15,7 @@ fn visitor_is_banned_on_the_entry_host() -> anyhow::Result<()> {
     let site = "server { listen 80; auth_basic shop; auth_basic_user_file users; location / { empty_gif; } }";
     let nginx = scene.nginx("proxy", site)?;
     for host in [1, 2] {
-        scene.run(host, "proxy", &label("mode=host")?, &nginx)?;
+        scene.run(host, "proxy", &label("fail2ban/compose.yaml")?, &nginx)?;
     }
     scene.wait_until_ready("proxy", 2)?;
 
@@ -39,15 +39,15 @@ fn visitor_is_banned_on_the_entry_host() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts fail2ban with the distribution's configuration and only the page's jail.
+/// Starts fail2ban with the distribution's configuration and only the example's jail.
 fn start_fail2ban(scene: &Scene, host: u8) -> anyhow::Result<Daemon> {
     let dir = scene.lab.dir().display();
     let config = format!("{dir}/fail2ban-{host}");
     scene.sh(host, &format!("cp -r /etc/fail2ban {config}; rm -f {config}/jail.d/*"))?;
     scene.sh(host, "mkdir -p /run/fail2ban /var/lib/fail2ban")?;
 
-    let jail =
-        block("[proxy]")?.replace("/var/log/proxy/error.log", &format!("{dir}/proxy-{host}.log"));
+    let jail = recipe("fail2ban/proxy.local")?
+        .replace("/var/log/proxy/error.log", &format!("{dir}/proxy-{host}.log"));
     scene.save(&format!("fail2ban-{host}/jail.d/proxy.local"), &jail)?;
     scene.save(&format!("fail2ban-{host}/fail2ban.local"), "[DEFAULT]\nlogtarget = STDERR\n")?;
     Daemon::start(

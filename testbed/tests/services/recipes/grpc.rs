@@ -5,14 +5,14 @@ use std::{collections::BTreeSet, fs};
 use anyhow::ensure;
 use weft_testbed::eventually;
 
-use super::scene::{Scene, TIMEOUT, block};
+use super::scene::{Scene, TIMEOUT, recipe};
 
 #[test]
 #[ignore = "needs gRPC for Python; run `make test-recipes`"]
 fn channel_follows_the_replicas() -> anyhow::Result<()> {
     let scene = Scene::new()?;
-    scene.save("server.py", &SERVER.replace("RECIPE", &block("grpc.server")?))?;
-    scene.save("client.py", &CLIENT.replace("RECIPE", &block("round_robin")?))?;
+    scene.save("server.py", &recipe("grpc/server.py")?)?;
+    scene.save("client.py", &recipe("grpc/client.py")?)?;
     scene.sh(1, "weft service create api --network appnet --check tcp:50051")?;
 
     scene.run(1, "api", "", "/usr/bin/python3 server.py")?;
@@ -29,7 +29,8 @@ fn channel_follows_the_replicas() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the latest calls have reached exactly these replicas.
+/// Waits until the latest calls have reached exactly these replicas. The first failed call ends the
+/// client with a traceback.
 fn wait_for_calls_to(scene: &Scene, replicas: &[&str]) -> anyhow::Result<()> {
     eventually(TIMEOUT, &format!("the calls reach {replicas:?}"), || {
         let log = fs::read_to_string(scene.lab.dir().join("client-2.log"))?;
@@ -38,23 +39,3 @@ fn wait_for_calls_to(scene: &Scene, replicas: &[&str]) -> anyhow::Result<()> {
         Ok(())
     })
 }
-
-const SERVER: &str = r#"
-import grpc, socket
-from concurrent.futures import ThreadPoolExecutor
-RECIPE
-name = grpc.unary_unary_rpc_method_handler(lambda *_: socket.gethostname().encode())
-server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Api", {"Name": name})])
-server.add_insecure_port("0.0.0.0:50051")
-server.start()
-server.wait_for_termination()
-"#;
-
-/// Prints the replica of each call. The first failed call ends it with a traceback.
-const CLIENT: &str = r#"
-import grpc, time
-RECIPE
-while True:
-    print(channel.unary_unary("/Api/Name")(b"", timeout=30).decode())
-    time.sleep(0.1)
-"#;

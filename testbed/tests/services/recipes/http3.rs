@@ -6,10 +6,10 @@ use std::{
     thread,
 };
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use weft_testbed::eventually;
 
-use super::scene::{Scene, TIMEOUT, block};
+use super::scene::{Scene, TIMEOUT, recipe};
 
 const SITE: &str = "
 :443 {
@@ -33,7 +33,7 @@ fn download_over_tcp_outlasts_a_drain() -> anyhow::Result<()> {
         "openssl req -x509 -newkey ed25519 -nodes -keyout key.pem -out cert.pem \
          -subj /CN=shop.test -addext subjectAltName=DNS:shop.test",
     )?;
-    let caddy = scene.caddy(&(block("protocols h1 h2")? + SITE))?;
+    let caddy = scene.caddy(&(global_options()? + SITE))?;
     let labels = "--label weft.publish=443 --label weft.check=tcp:443";
     scene.run(1, "proxy", labels, &caddy)?;
     let response = eventually(TIMEOUT, "the proxy responds", || get(&scene, "name"))?;
@@ -63,6 +63,14 @@ fn download_over_tcp_outlasts_a_drain() -> anyhow::Result<()> {
     scene.sh(1, "weft drain h1")?;
     scene.lab.finish();
     Ok(())
+}
+
+/// Returns the global options of the Caddy example, without its ACME account.
+fn global_options() -> anyhow::Result<String> {
+    let caddyfile = recipe("caddy/Caddyfile")?;
+    let (options, _sites) = caddyfile.split_once("\n\n").context("the example has no site")?;
+
+    Ok(options.lines().filter(|line| !line.contains("$ACME_")).collect::<Vec<_>>().join("\n"))
 }
 
 /// Returns the headers and the body of a response through h2.

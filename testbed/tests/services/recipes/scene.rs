@@ -1,9 +1,11 @@
-//! A lab for the recipes of `docs/reference/proxies.md`.
+//! A lab for the proxy recipes in `deploy/examples`.
 
 use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Block, Lab, current_program, eventually, in_network_namespace};
+use weft_testbed::{Lab, current_program, eventually, in_network_namespace};
+
+use crate::examples::example;
 
 pub(super) const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -104,14 +106,16 @@ impl Scene {
     }
 }
 
-/// Returns the page's code block that contains `word`.
-pub(super) fn block(word: &str) -> anyhow::Result<String> {
-    let blocks = Block::read("../docs/reference/proxies.md".as_ref())?;
-    let mut texts = blocks.into_iter().map(|block| block.text);
-    texts.find(|text| text.contains(word)).with_context(|| format!("no block contains {word}"))
+/// Returns the text of a file in `deploy/examples`.
+pub(super) fn recipe(path: &str) -> anyhow::Result<String> {
+    fs::read_to_string(example(path)).with_context(|| format!("cannot read the example {path}"))
 }
 
-/// Returns the page's Compose label that contains `word`, as an option of `weft run`.
-pub(super) fn label(word: &str) -> anyhow::Result<String> {
-    Ok(format!("--label '{}'", block(word)?.replacen(": ", "=", 1)))
+/// Returns the only label of an example's Compose file, as an option of `weft run`.
+pub(super) fn label(path: &str) -> anyhow::Result<String> {
+    let compose = recipe(path)?;
+    let line = compose.lines().map(str::trim).skip_while(|line| *line != "labels:").nth(1);
+    let label = line.with_context(|| format!("{path} has no label"))?;
+
+    Ok(format!("--label '{}'", label.replacen(": ", "=", 1)))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::ensure;
 use weft_testbed::{current_program, eventually};
 
-use super::scene::{Scene, TIMEOUT, block, label};
+use super::scene::{Scene, TIMEOUT, label, recipe};
 
 /// Enough that a fair hash practically never sends all of them to one replica.
 const VISITORS: u8 = 24;
@@ -30,7 +30,7 @@ fn affinity_gives_all_visitors_of_a_proxy_one_replica() -> anyhow::Result<()> {
 fn nginx_keeps_each_visitor_on_a_replica() -> anyhow::Result<()> {
     let scene = Scene::new()?;
     start_replicas(&scene, "")?;
-    let http = format!("{}\n{NGINX_SITE}", block("upstream chat")?);
+    let http = format!("{}\n{NGINX_SITE}", recipe("sticky/nginx-upstream.conf")?);
     start_proxies(&scene, &scene.nginx("proxy", &http)?)?;
     check_sessions(scene)
 }
@@ -40,7 +40,7 @@ fn nginx_keeps_each_visitor_on_a_replica() -> anyhow::Result<()> {
 fn caddy_keeps_each_visitor_on_a_replica() -> anyhow::Result<()> {
     let scene = Scene::new()?;
     start_replicas(&scene, "")?;
-    let config = format!(":80 {{\n{}\n}}\n", block("client_ip_hash")?);
+    let config = recipe("sticky/Caddyfile")?;
     start_proxies(&scene, &scene.caddy(&config)?)?;
     check_sessions(scene)
 }
@@ -52,7 +52,7 @@ fn traefik_keeps_each_visitor_on_a_replica() -> anyhow::Result<()> {
     let labels = format!(
         "--label traefik.enable=true --label 'traefik.http.routers.chat.rule=Host(`shop.test`)' \
          --label traefik.http.services.chat.loadbalancer.server.port=80 {}",
-        label("sticky.cookie")?
+        label("sticky/compose.yaml")?
     );
     start_replicas(&scene, &labels)?;
 

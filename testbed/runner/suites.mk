@@ -17,8 +17,8 @@ IN_PARALLEL = --test-threads 4
 RANDOMISED = target/debug/weft-randomised
 SEED := $(shell shuf -i 1-1000000000 -n 1 2>/dev/null)
 
-# The commit of 0.8.0.
-PREVIOUS_RELEASE ?= c0ae7302
+# The commit of 0.9.0.
+PREVIOUS_RELEASE ?= b1ef0b82
 # Builds the previous release, and names its binary to the next command.
 WITH_PREVIOUS = set -a && WEFT_PREVIOUS=$$(testbed/programs/build-release $(PREVIOUS_RELEASE)) &&
 

@@ -375,11 +375,6 @@ impl ClientError {
     pub fn is_conflict(&self) -> bool {
         self.refusal().is_some_and(|(status, _)| status == StatusCode::CONFLICT)
     }
-
-    /// Returns whether the agent has refused the request as invalid.
-    pub fn is_invalid(&self) -> bool {
-        self.refusal().is_some_and(|(status, _)| status == StatusCode::BAD_REQUEST)
-    }
 }
 
 #[cfg(test)]
@@ -434,7 +429,7 @@ mod tests {
 
     #[tokio::test]
     async fn command_sends_no_change_to_an_outdated_agent() {
-        let (outcome, requests) = with_agent("0.7.0 (abc)", async |socket| {
+        let (outcome, requests) = with_agent("0.8.0 (abc)", async |socket| {
             let command = Client::for_command(socket).without_progress();
             command.get::<()>("/v1/status").await.unwrap();
             command.post::<()>("/v1/services", &()).await
@@ -443,7 +438,7 @@ mod tests {
 
         let message = outcome.unwrap_err().to_string();
         assert!(
-            message.contains("runs weft 0.7.0 (abc)") && message.contains("restart"),
+            message.contains("runs weft 0.8.0 (abc)") && message.contains("restart"),
             "{message}"
         );
         assert_eq!(requests, ["GET /v1/status", "GET /v1/nodes"]);
@@ -463,7 +458,7 @@ mod tests {
 
     #[tokio::test]
     async fn plugin_attaches_through_an_outdated_agent() {
-        let ((), requests) = with_agent("0.7.0", async |socket| {
+        let ((), requests) = with_agent("0.8.0", async |socket| {
             Client::new(socket).post::<()>("/v1/endpoints", &()).await.unwrap();
         })
         .await;

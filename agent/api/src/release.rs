@@ -11,7 +11,7 @@ pub struct Release {
 
 impl Release {
     /// The release before this one, and the oldest whose agents the commands work with.
-    pub const PREVIOUS: Self = Self { major: 0, minor: 8 };
+    pub const PREVIOUS: Self = Self { major: 0, minor: 9 };
 
     /// Returns whether no release lies between the two. The first release of a major version
     /// counts as adjacent to all of the one before, whose last release is not known here.

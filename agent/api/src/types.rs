@@ -197,9 +197,6 @@ pub struct NodeStatus {
     pub address: SocketAddr,
     pub vtep: VtepAddr,
     pub version: String,
-    /// The names of the features that the node's agent advertises.
-    #[serde(default)]
-    pub capabilities: Vec<String>,
     pub underlay_mtu: u16,
     pub endpoints: usize,
     #[serde(default, skip_serializing_if = "Option::is_none")]

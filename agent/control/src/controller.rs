@@ -490,7 +490,6 @@ impl Controller {
             // Derive the cluster first, because most of the steps below read it.
             self.refresh_cluster();
             self.record_failovers();
-            self.record_ignored_checks();
             self.record_check_results();
             self.follow_exits();
             self.record_withdrawals();

@@ -62,7 +62,6 @@ impl Builder {
             metrics: None,
             draining: false,
             protocol: Some(Node::PROTOCOL),
-            capabilities: weft_model::Capabilities::all(),
             issuer: None,
             public_addresses: Vec::new(),
             has_public_peer: false,
@@ -84,7 +83,6 @@ impl Builder {
         self.node(n).change_node(n, |node| {
             node.version = "0.2.0".into();
             node.protocol = None;
-            node.capabilities = weft_model::Capabilities::default();
         })
     }
 

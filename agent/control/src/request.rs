@@ -375,7 +375,7 @@ impl CreateNetwork {
             return Some(true);
         }
 
-        // A file that the previous release has exported has the label instead of the option.
+        // A file that release 0.8.0 has exported has the label instead of the option.
         let label = self.labels.get(Network::ENCRYPTED_LABEL).filter(|value| *value == "false");
         parse::switch(self.options.get("encrypted").or(label)?).ok()
     }

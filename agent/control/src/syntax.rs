@@ -2,7 +2,7 @@
 //! labels share.
 //!
 //! Every host parses the labels of all containers, and all hosts must get the same result. New
-//! syntax in a label may therefore be accepted only once every node advertises a capability for it.
+//! syntax in a label may therefore be accepted only once every node runs a protocol that has it.
 
 use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16, time::Duration};
 

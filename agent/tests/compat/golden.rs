@@ -20,9 +20,7 @@ use weft_gossip::{
 };
 use weft_host::config::{AGENT_PORT, Config};
 use weft_ipam::Layout;
-use weft_model::{
-    Bucket, Capabilities, EndpointId, Key, Label, MacAddr, Network, NetworkId, Unit, Vni,
-};
+use weft_model::{Bucket, EndpointId, Key, Label, MacAddr, Network, NetworkId, Unit, Vni};
 
 use crate::snapshot::{self, Lines};
 
@@ -153,7 +151,6 @@ impl Golden {
         for text in ["Shop.Example.com", "a b", &"x".repeat(70)] {
             self.add(format!("label {text}"), Label::standing_for(text));
         }
-        self.0.extend(Capabilities::all().names().iter().map(|name| format!("capability {name}")));
         Ok(())
     }
 

@@ -73,6 +73,7 @@ fn losses(directory: &Path) -> anyhow::Result<Vec<String>> {
     for file in files {
         let mut stored: Value = serde_json::from_slice(&fs::read(&file)?)?;
         reveal_closed_labels(&mut stored)?;
+        remove_capabilities(&mut stored);
         let name = file.strip_prefix(directory)?.to_string_lossy();
         let decoded = match name.as_ref() {
             "state.json" | "book.json" => {
@@ -117,6 +118,16 @@ fn reveal_closed_labels(stored: &mut Value) -> anyhow::Result<()> {
         }
         Value::Array(items) => items.iter_mut().try_for_each(reveal_closed_labels),
         _ => Ok(()),
+    }
+}
+
+/// Up to 0.9.0, a cached node record lists feature names, which only releases up to 0.8.0 act on.
+fn remove_capabilities(stored: &mut Value) {
+    let Some(nodes) = stored.get_mut("nodes").and_then(Value::as_object_mut) else { return };
+    for cached in nodes.values_mut() {
+        if let Some(record) = cached.get_mut("node").and_then(Value::as_object_mut) {
+            record.remove("capabilities");
+        }
     }
 }
 

@@ -136,8 +136,7 @@ pub(crate) fn is_short_id(key: &str) -> bool {
 
 /// Maximum number of former names of each kind per network. The oldest are evicted first.
 const MAX_FORMER_NAMES: usize = 10_000;
-/// The suffix of a public alias's stored key. No query's key has it, so 0.8.0 keeps such an entry
-/// without using it.
+/// The suffix of a public alias's stored key. No query's key has it.
 const PUBLIC_MARK: char = '.';
 
 #[cfg(test)]

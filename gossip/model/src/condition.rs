@@ -55,8 +55,8 @@ pub enum DrainCause {
 pub struct Health {
     /// The results of the services' health checks, by service name.
     pub checks: BTreeMap<Label, CheckResult>,
-    /// The container engine's own health check, or `None` if it does not exist. Release 0.8.0 also
-    /// reports `None` for a check that has passed.
+    /// The container engine's own health check, or `None` if it does not exist. A result that 0.8.0
+    /// has stored is also `None` if the check has passed.
     pub engine: Option<EngineCheck>,
     pub is_paused: bool,
 }

@@ -49,7 +49,7 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub floating: BTreeMap<IpAddr, u64>,
     /// Whether the container gets no connections until it passes the check in its labels. False if
-    /// the network has ignored that check while the container ran. Release 0.8.0 drops this field.
+    /// the container has run since a release up to 0.8.0, which could ignore that check.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub must_pass_check: bool,
 }

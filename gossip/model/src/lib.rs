@@ -22,7 +22,6 @@ mod listing;
 mod node;
 mod public_address;
 mod vtep;
-mod capability;
 mod policy;
 mod identity;
 mod project;
@@ -42,7 +41,6 @@ mod ipam;
 mod vni;
 mod collect;
 
-pub use capability::Capabilities;
 pub use cidr::{AllowFrom, Cidr, InvalidCidr, TooManyRanges};
 pub use collect::{CollectTree, Tree};
 pub use condition::{

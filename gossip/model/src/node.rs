@@ -7,7 +7,7 @@ use ipnet::{IpNet, Ipv4Net};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Capabilities, DnsName, InterfaceName, Label, VtepAddr, is_public};
+use crate::{DnsName, InterfaceName, Label, VtepAddr, is_public};
 
 /// The record that a node publishes about itself.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -46,12 +46,10 @@ pub struct Node {
     /// service connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
-    /// The agent's protocol number, which 0.8.0 does not publish. Read it with [`Self::protocol`].
+    /// The agent's protocol number. Stored records can lack it, so read it with
+    /// [`Self::protocol`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<u16>,
-    /// The feature names that 0.8.0 reads instead of `protocol`.
-    #[serde(default, skip_serializing_if = "Capabilities::is_empty")]
-    pub capabilities: Capabilities,
     /// Whether the node can admit and remove nodes. This is only a hint for finding an issuer, and
     /// grants no rights. Stored records can lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,16 +74,11 @@ pub struct Node {
 
 impl Node {
     /// The protocol number of this release. Each release raises it by one.
-    pub const PROTOCOL: u16 = 9;
+    pub const PROTOCOL: u16 = 10;
 
-    /// Returns the protocol number of the node's agent. If the record has none, the result is 8 for
-    /// 0.8.0, which alone lists all capabilities, and otherwise 0.
+    /// Returns the protocol number of the node's agent, or 0 for a release before 0.9.0.
     pub fn protocol(&self) -> u16 {
-        match self.protocol {
-            Some(number) => number,
-            None if self.capabilities.is_complete() => 8,
-            None => 0,
-        }
+        self.protocol.unwrap_or(0)
     }
 
     /// Returns whether the node runs a release before the previous one. Only adjacent releases are
@@ -258,28 +251,16 @@ mod tests {
     }
 
     #[test]
-    fn record_without_a_protocol_is_judged_by_its_capabilities() {
-        let all = Capabilities::all();
-        let (_, of_0_7_0) = all.names().split_last().unwrap();
+    fn record_without_a_protocol_is_outdated() {
+        assert!(node_with("capabilities", json!(["policies"])).is_outdated());
+    }
 
-        for (names, protocol, is_outdated) in
-            [(all.names(), 8, false), (of_0_7_0, 0, true), (&[], 0, true)]
-        {
-            let node = node_with("capabilities", json!(names));
-            assert_eq!((node.protocol(), node.is_outdated()), (protocol, is_outdated));
+    #[test]
+    fn adjacent_releases_are_not_outdated() {
+        for protocol in [Node::PROTOCOL - 1, Node::PROTOCOL + 1] {
+            assert!(!node_with("protocol", json!(protocol)).is_outdated());
         }
-    }
-
-    #[test]
-    fn next_release_needs_no_capabilities() {
-        let node = node_with("protocol", json!(Node::PROTOCOL + 1));
-        assert!(!node.is_outdated());
-    }
-
-    #[test]
-    fn unknown_capabilities_are_skipped() {
-        let node = node_with("capabilities", json!(["policies", "unknown"]));
-        assert_eq!(node.capabilities.names(), ["policies"]);
+        assert!(node_with("protocol", json!(Node::PROTOCOL - 2)).is_outdated());
     }
 
     #[test]

@@ -47,7 +47,6 @@ impl Member {
             metrics: None,
             draining: false,
             protocol: None,
-            capabilities: weft_model::Capabilities::default(),
             issuer: None,
             public_addresses: Vec::new(),
             has_public_peer: false,

@@ -700,7 +700,6 @@ fn node_record(index: usize, world: &World) -> Node {
         metrics: None,
         draining: false,
         protocol: Some(Node::PROTOCOL),
-        capabilities: weft_model::Capabilities::all(),
         issuer: None,
         public_addresses,
         has_public_peer: false,

@@ -15,6 +15,8 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 const RARE_RECORDS: &[&str] = &[
     "policy allow locked --from api.shop --to db.shop --port 10000-20000",
     "policy learn locked --project wiki --for 7d",
+    "network create clear --subnet 10.46.0.0/24 --encrypted=false",
+    "network update monitored --encrypted=false",
     "network create gone",
     "network rm gone",
     "service create gone --network app --port 80 -p 8099:80",
@@ -33,6 +35,7 @@ pub(crate) fn record(release: &str) -> anyhow::Result<()> {
     host.sh("weft policy rm app $(weft policy deny app --to gone --format json | grep -om1 'deny-[0-9a-f]*')")?;
     let _overridden = override_label_port(host)?;
     let _kept = keep_transient_network(host)?;
+    let _checked = attach_checked_site(host)?;
     lose_a_change(lab)?;
     ensure!(!scenario.local.resolve("www.example.com")?.is_empty(), "no lookup is stored");
 
@@ -76,6 +79,13 @@ fn keep_transient_network(host: &Arc<Host>) -> anyhow::Result<Container> {
     let container = host.container("worker")?;
     container.attach("batch", "")?;
     host.weft("network update batch --encrypted")?.ok()?;
+    Ok(container)
+}
+
+/// Attaches a container that has a check in its labels, and a public name as an alias.
+fn attach_checked_site(host: &Arc<Host>) -> anyhow::Result<Container> {
+    let container = host.container("site")?;
+    container.attach("app", "--alias shop.example.org --label weft.check=tcp:80")?;
     Ok(container)
 }
 

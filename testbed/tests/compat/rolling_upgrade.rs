@@ -3,7 +3,6 @@
 mod encryption;
 mod idle_cluster;
 mod kernel_state;
-mod labels;
 mod narrowing;
 mod new_connections;
 mod random_rollback;

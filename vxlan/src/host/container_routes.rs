@@ -3,7 +3,7 @@
 //! The routes share the aliases' table, and lead to the same uplinks. Each has two next hops that
 //! lead to the same place, which sets it apart from a route to a block of aliases. A network's task
 //! would delete a route with a single hop as a former block, together with the network's conntrack
-//! entries. Release 0.8.0 would too.
+//! entries.
 
 use std::{
     collections::BTreeSet,

@@ -12,8 +12,6 @@ pub enum DefaultEncryption {
     /// No member has a public address, or this is a lone host that cannot encrypt.
     #[default]
     Off,
-    /// It is encrypted, unless one of the members that run the previous release creates it.
-    Partial,
     On,
 }
 

@@ -4,9 +4,7 @@
 //! The command first inspects every host and verifies the new file there. Only then does it change
 //! the hosts. Its progress is stored on the hosts, so any member can continue an interrupted run.
 
-mod encryption;
 mod host;
-mod labels;
 mod release_file;
 mod plan;
 mod health;
@@ -58,7 +56,7 @@ use crate::Client;
   ./weft node upgrade
   weft node upgrade --dry-run weft-linux-x86_64 weft-linux-aarch64
   weft node upgrade --ssh 'ssh -l admin' weft_0.10.0_amd64.deb --previous weft_0.9.0_amd64.deb
-  weft node upgrade --rollback 0.8.0")]
+  weft node upgrade --rollback 0.9.0")]
 pub(crate) struct Upgrade {
     /// A binary, .deb or .rpm for each architecture and installation method (default: this binary).
     /// A file must match its entry in a SHA256SUMS file in the same directory
@@ -106,10 +104,8 @@ impl Upgrade {
 
         let nodes = agent.nodes().await?;
         let versions = Versions::of(&nodes)?;
-        let mut impacts = Vec::new();
         if let Some(wanted) = &self.rollback {
             versions.check_target(wanted)?;
-            impacts = labels::announce(wanted, &versions, agent, out).await?;
         }
         let members = agent.members().await?;
         let (included, skipped) = self.select(&members, &nodes)?;
@@ -121,7 +117,6 @@ impl Upgrade {
         let mut hosts = self.inspect(included)?;
         if let Some(version) = read_version(&hosts, &files)? {
             versions.check_target(&version)?;
-            impacts = labels::announce(&version, &versions, agent, out).await?;
         }
         let version = self.stage(&mut hosts, &files, &previous, out)?;
 
@@ -130,12 +125,6 @@ impl Upgrade {
         let steps = all_or_none(hosts.iter().map(|host| {
             self.step(host, &version, &baseline).with_context(|| host.cannot_upgrade())
         }))?;
-
-        if versions.is_upgrade_from_previous(&version) {
-            encryption::announce_upgrade(agent).await?;
-        } else if versions.is_rollback_to_previous(&version) {
-            encryption::announce_rollback(agent).await?;
-        }
 
         let ignored = self.ignored(&skipped, &baseline);
         let results = self.apply_steps(&hosts, steps, &version, &ignored, agent, out).await?;
@@ -146,7 +135,8 @@ impl Upgrade {
             "dry_run": self.dry_run,
             "nodes": results,
             "skipped": skipped,
-            "impacts": impacts,
+            // The previous release supports everything that this one can declare.
+            "impacts": [],
         });
         Ok(out.show(&result, |_| Ok(()))?)
     }

@@ -9,10 +9,7 @@ use weft_api::{
     },
 };
 use weft_model::{Label, Network};
-use weft_terminal::{
-    consent, output,
-    underlay::{default_encryption, test_tunnels},
-};
+use weft_terminal::{consent, output, underlay::test_tunnels};
 
 use crate::Client;
 
@@ -101,9 +98,8 @@ fn confirm(Network { name, .. }: &Network, test: &TunnelTest, force: bool) -> an
     Ok(())
 }
 
-/// Fails if one of the new networks in `requests` needs encryption by default, and the agent is too
-/// old for that or the tunnel fails between reachable hosts. `opt_out` is the option or key that
-/// chooses clear text.
+/// Fails if one of the new networks in `requests` needs encryption by default, and the tunnel fails
+/// between reachable hosts. `opt_out` is the option or key that chooses clear text.
 pub(super) async fn check_default(
     agent: &Client,
     requests: &[&CreateNetwork],
@@ -111,22 +107,13 @@ pub(super) async fn check_default(
 ) -> anyhow::Result<()> {
     let mut undecided = requests.to_vec();
     undecided.retain(|request| request.encryption_choice().is_none() && !request.driver.is_local());
-    if undecided.is_empty() || default_encryption(agent).await? == DefaultEncryption::Off {
+    if undecided.is_empty() || agent.default_encryption().await? == DefaultEncryption::Off {
         return Ok(());
     }
 
     let existing = agent.networks().await?;
     undecided.retain(|request| existing.iter().all(|status| status.network.name != request.name));
     let Some(CreateNetwork { name, .. }) = undecided.first() else { return Ok(()) };
-
-    // An agent of the previous release has no default, and would create a plain network.
-    let is_previous_release =
-        agent.default_encryption().await.is_err_and(|error| error.is_missing());
-    ensure!(
-        !is_previous_release,
-        "cannot create network {name}: it needs encryption, because a host has a public address, \
-         but the running agent is older than this command; restart the agent first"
-    );
 
     let mut nodes = agent.nodes().await?;
     nodes.retain(|node| node.state == NodeLiveness::Alive);

@@ -23,7 +23,7 @@ use weft_host::container::{
     volumes::{has_content, is_local_directory, is_on_shared_storage},
 };
 use weft_model::{ClusterId, CollectTree as _};
-use weft_terminal::{output, underlay::default_encryption};
+use weft_terminal::output;
 
 use super::{
     docker::Docker,
@@ -254,7 +254,7 @@ impl HostState {
     async fn read_cluster(&mut self, agent: &Client) -> anyhow::Result<()> {
         self.endpoints = agent.endpoints().await?;
         self.networks = agent.networks().await?;
-        self.default_encryption = default_encryption(agent).await?;
+        self.default_encryption = agent.default_encryption().await?;
         Ok(())
     }
 

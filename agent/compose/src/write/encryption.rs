@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::ensure;
-use weft_api::{
-    client::{Client, TunnelScope},
-    types::DefaultEncryption,
-};
+use weft_api::client::{Client, TunnelScope};
 use weft_model::CollectTree as _;
 use weft_shell::command;
 use weft_terminal::underlay::test_tunnels;
@@ -72,12 +69,11 @@ pub(super) fn unusable_detours(layout: &Layout<'_>, detours: &Detours<'_>) -> Ve
     advice
 }
 
-/// Returns whether the generated file must encrypt the project's new networks, because the agents
-/// would not. They do not encrypt for a relay, and those of the previous release have no default.
+/// Returns whether the generated file must encrypt the project's new networks, because they need a
+/// relay. The agents' default does not cover that.
 pub(super) fn needs_option(layout: &Layout<'_>, detours: &Detours<'_>) -> bool {
     let is_candidate = |key: &&str| layout.converted.contains(key) && is_undecided(layout, key);
-    layout.state.default_encryption == DefaultEncryption::Partial
-        || detours.keys().any(is_candidate)
+    detours.keys().any(is_candidate)
 }
 
 /// Tests the tunnels between the hosts of the project's encrypted networks, and describes those that

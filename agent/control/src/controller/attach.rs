@@ -24,6 +24,7 @@ use crate::{
     projection::uplink_capacity,
     refusal::{Refusal, RefusalKind},
     request::{Attach, AttachRequest, Description, PortRequest, Requester, Sandbox},
+    services::labels::ServiceLabels,
     state::{EndpointState, LocalEndpoint},
 };
 
@@ -137,7 +138,7 @@ impl Controller {
             labels: request.labels.clone(),
             default_route: false,
             floating: BTreeMap::new(),
-            must_pass_check: self.must_pass_check(network.id, &request.labels),
+            must_pass_check: ServiceLabels::has_check(&request.labels),
         };
         self.check_endpoint_fits(&endpoint)?;
         self.protect_mac(&endpoint);

@@ -5,43 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use weft_model::{
-    CheckResult, CollectTree as _, Endpoint, EndpointId, Health, Label, Labels, NetworkId,
-};
+use weft_model::{CheckResult, CollectTree as _, Endpoint, EndpointId, Health, Label};
 
 use super::Controller;
-use crate::{services::labels::ServiceLabels, state::LocalEndpoint};
 
 impl Controller {
-    /// Returns whether `labels` have a check that applies on `network` now.
-    pub(super) fn must_pass_check(&self, network: NetworkId, labels: &Labels) -> bool {
-        ServiceLabels::has_check(labels) && self.cache.cluster.applies_labels(network)
-    }
-
-    /// Keeps [`Endpoint::must_pass_check`] current while the cluster has a host of 0.8.0. After that
-    /// host's upgrade, the field then shows which checks were ignored and so lack a result.
-    pub(super) fn record_ignored_checks(&mut self) {
-        if self.cache.cluster.applies_labels_everywhere() {
-            return;
-        }
-
-        let mut changed = BTreeMap::new();
-        for LocalEndpoint { endpoint, .. } in self.state().endpoints.by_id.values() {
-            let must_pass = self.must_pass_check(endpoint.network, &endpoint.labels);
-            if must_pass != endpoint.must_pass_check {
-                changed.insert(endpoint.id, must_pass);
-            }
-        }
-
-        for (id, must_pass) in changed {
-            self.store.observe(|state| {
-                if let Some(local) = state.endpoints.by_id.get_mut(&id) {
-                    local.endpoint.must_pass_check = must_pass;
-                }
-            });
-        }
-    }
-
     pub(super) fn record_pause(&mut self, endpoint: EndpointId, is_paused: bool) {
         let health = Health { is_paused, ..self.state().endpoints.health(endpoint) };
         self.store.observe(|state| state.endpoints.set_health(endpoint, health.clone()));

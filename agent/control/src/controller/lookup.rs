@@ -97,11 +97,10 @@ impl Controller {
         }
 
         let Description { name, aliases, service, labels } = description;
-        let must_pass_check = self.must_pass_check(network, &labels);
         let endpoint = &mut self.local_mut(id).endpoint;
         // An engine may deliver a new container's labels only after the attach.
         if !ServiceLabels::has_check(&endpoint.labels) {
-            endpoint.must_pass_check = must_pass_check;
+            endpoint.must_pass_check = ServiceLabels::has_check(&labels);
         }
         endpoint.name = name;
         endpoint.aliases = aliases;

@@ -81,8 +81,8 @@ pub fn define(
     }
 }
 
-/// Returns the text from which the network's id is derived. It omits a choice of clear text, which
-/// the engine plugins of the previous release do not pass on. Their copies would get another id.
+/// Returns the text from which the network's id is derived. It omits a choice of clear text, so that
+/// hosts which create the same network with and without that choice derive one id.
 fn hashed_text(request: &CreateNetwork) -> Vec<u8> {
     let mut request = request.clone();
     if request.encryption_choice() == Some(false) {

@@ -251,7 +251,6 @@ impl Watcher {
                 // The core sets the draining flag.
                 draining: false,
                 protocol: Some(Node::PROTOCOL),
-                capabilities: weft_model::Capabilities::all(),
                 // `membership::node_record` sets the role.
                 issuer: None,
                 public_addresses: self.public_addresses(),

@@ -379,7 +379,6 @@ fn node_status(member: &Member, me: NodeId) -> Option<NodeStatus> {
         address: node.address,
         vtep: node.vtep,
         version: node.version.clone(),
-        capabilities: node.capabilities.names().iter().copied().map(str::to_owned).collect(),
         underlay_mtu: node.underlay_mtu,
         endpoints: 0,
         rtt_ms: None,

@@ -29,12 +29,10 @@ async fn default_encryption(State(api): State<Api>) -> Json<DefaultEncryption> {
     wait_for_members(&api).await;
     let cluster = &api.report.snapshot().cluster;
 
-    Json(if !encryption::is_default(cluster) {
-        DefaultEncryption::Off
-    } else if cluster.all_run_protocol(9) {
+    Json(if encryption::is_default(cluster) {
         DefaultEncryption::On
     } else {
-        DefaultEncryption::Partial
+        DefaultEncryption::Off
     })
 }
 

@@ -16,7 +16,7 @@ use crate::{
 /// Present while the engine's health check has not passed. The result is `Warming` while that check
 /// is pending.
 const ENGINE: &str = "weft_engine_";
-/// A separate entry, because release 0.8.0 reads every result under [`ENGINE`] as a problem.
+/// Present once the engine's health check has passed.
 const ENGINE_PASSED: &str = "weft_engine_passed_";
 const PAUSED: &str = "weft_paused_";
 /// Present for both [`DrainCause::GracefulStop`] and [`DrainCause::FinalStop`].

@@ -1,7 +1,6 @@
 //! The encoding of a network's definition. Host access is stored as a reserved label.
 //!
-//! The choice of clear text is an ordinary label. The previous release shows and exports the labels
-//! that it does not know, and could not apply a file with a reserved one.
+//! The choice of clear text is an ordinary label.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 

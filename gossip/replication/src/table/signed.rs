@@ -99,10 +99,9 @@ impl Signed {
     }
 }
 
-/// Encodes a node's certificate with write number `ver`. Release 0.8.0 sends digest hashes only
-/// to a node whose value has the flag `outlines`.
+/// Encodes a node's certificate with write number `ver`.
 pub(crate) fn encode_certificate(der: &[u8], ver: u64) -> String {
-    format!(r#"{{"v":1,"ver":{ver},"outlines":true,"cert":"{}"}}"#, BASE64.encode(der))
+    format!(r#"{{"v":1,"ver":{ver},"cert":"{}"}}"#, BASE64.encode(der))
 }
 
 /// Encodes a node's persisted state marker with write number `ver`.

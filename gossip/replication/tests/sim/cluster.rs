@@ -465,7 +465,6 @@ pub(crate) fn node_record(n: u16) -> Record {
         metrics: None,
         draining: false,
         protocol: None,
-        capabilities: weft_model::Capabilities::default(),
         issuer: None,
         public_addresses: vec![],
         has_public_peer: false,

@@ -48,10 +48,6 @@ pub(super) struct Model {
     pub(super) withdrawals: Withdrawals,
     /// The host whose agent has been stopped or frozen for a long time, while the host runs.
     pub(super) stopped_agent: Option<u8>,
-    /// The hosts that run the previous release.
-    pub(super) previous: BTreeSet<u8>,
-    /// The endpoints whose check was ignored until the upgrade, and has not passed since.
-    pub(super) dormant: BTreeSet<Key>,
     ages: BTreeMap<Key, Age>,
     checks: u32,
 }
@@ -325,7 +321,6 @@ impl Model {
             (container.spec.port, container.port_network) = (port, Some(network.clone()));
         }
         let host = container.host;
-        self.dormant.remove(&key);
         self.ages.insert(key.clone(), Age { checks: self.checks, host, step });
         let draining = self.is_host_drained(host);
         self.write(host, key, Some(Fact::Endpoint { addresses, draining }));

@@ -87,7 +87,6 @@ impl World {
             silent_faults: Mutex::default(),
             step: AtomicUsize::default(),
         };
-        world.model().previous.extend(&setup.previous);
         for node in &world.nodes {
             node.update(|state| state.power = Power::Up);
             world.record_node(node, false);

@@ -102,27 +102,6 @@ fn running_network_is_encrypted_for_good() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-#[ignore = "needs the previous release: run `make test-upgrade`"]
-fn new_command_leaves_no_default_to_the_previous_agent() -> anyhow::Result<()> {
-    let lab = Lab::public_cluster(1)?;
-    let host = lab.host(1);
-    let current = fs::read_link(host.dir().join("bin/weft"))?;
-    host.stop_agent(Stop::Gracefully)?;
-    install(host, &previous_release()?)?;
-    host.start_agent()?;
-    install(host, &current)?;
-
-    host.weft("network create app")?.refused(1, &["restart the agent"])?;
-
-    host.stop_agent(Stop::Gracefully)?;
-    host.start_agent()?;
-    host.weft("network create app")?.ok()?;
-    ensure!(is_encrypted(host, "app")?);
-    lab.finish();
-    Ok(())
-}
-
 fn deploy(lab: &Lab, [one, two]: &[Docker; 2], podman: &Podman) -> anyhow::Result<[Route; 3]> {
     fs::create_dir(project(lab))?;
     fs::write(project(lab).join("compose.yaml"), COMPOSE)?;

@@ -1,13 +1,17 @@
 //! The ways in which a login finds its host's executor, and shares the host with another login.
 
-use std::fs;
-
 use anyhow::ensure;
-use weft_testbed::{eventually, previous_release};
+use weft_testbed::eventually;
 
 use super::site::{IDLE, Site, TIMEOUT};
 
 const CACHE: &str = "/var/lib/ssh-host/home/.cache/weft-executor";
+
+/// Replaces the weft that a login finds with one that reports another protocol.
+const INSTALL_OTHER_PROTOCOL: &str = r"
+rm -f /usr/local/bin/weft
+printf '#!/bin/sh\necho 0\n' >/usr/local/bin/weft
+chmod 755 /usr/local/bin/weft";
 
 /// Starts a container as the installation guide does, from an image with the binary and its
 /// libraries. It waits for a token, because the host already has an agent.
@@ -18,12 +22,11 @@ tar -chP --transform "s|^$weft|/usr/bin/weft|" "$weft" $(ldd "$weft" | grep -o '
 docker run -di --name weft --network none --pid host -v /var/lib/weft-compose:/var/lib/weft-compose weft join -"#;
 
 #[test]
-#[ignore = "needs current Compose, SSH and the previous release: run `make test-deploy`"]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn host_without_a_fitting_weft_gets_one() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!("services: {{db: {{{IDLE}, volumes: [/data]}}}}"))?;
-    fs::copy(previous_release()?, site.lab.dir().join("shared/previous"))?;
-    site.sh(2, "ln -sf /usr/local/shared/previous /usr/local/bin/weft")?;
+    site.sh(2, INSTALL_OTHER_PROTOCOL)?;
     let copies = || site.sh(2, &format!("cd {CACHE}; stat -c '%n %i' *"));
 
     // Nothing changes if the binary cannot run there.

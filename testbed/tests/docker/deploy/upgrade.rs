@@ -9,8 +9,6 @@ use weft_testbed::previous_release;
 
 use super::site::{IDLE, Site};
 
-/// Files that no service on h2 needs. The previous release sends them nevertheless.
-const SURPLUS: [&str; 2] = ["backup.sql", "notes"];
 const ROWS: &str = "/named/rows /bound/rows";
 
 #[test]
@@ -23,24 +21,18 @@ fn project_passes_between_releases() -> anyhow::Result<()> {
     let files = list_files(&site)?;
 
     let first = deploy(&site, current, "")?;
-    let second = deploy(&site, current, "")?;
     assert_eq!(list_containers(&site)?, containers, "{first}");
     assert_eq!(list_files(&site)?, files, "{first}");
     expect_rows_on(&site, 2)?;
-    for name in SURPLUS {
-        ensure!(files.contains(name), "the previous release has not sent {name}");
-        ensure!(first.contains(name), "the first deployment does not name {name}:\n{first}");
-        ensure!(!second.contains(name), "the second deployment names {name} again:\n{second}");
-    }
 
-    // An update leaves the database alone, and neither updates nor deletes the surplus.
+    // An update leaves the database alone, and sends no file that h2 does not need.
     let database = "docker inspect -f '{{.Id}} {{.State.StartedAt}}' shop-db-1";
     let database_before = site.sh(2, database)?;
     site.sh(1, "echo 2 | tee backup.sql site.conf >web/main")?;
     deploy(&site, current, "")?;
     expect_release(&site, 2)?;
     assert_eq!(site.sh(2, database)?, database_before);
-    assert_eq!(site.sh(2, "cat backup.sql notes/plans | xargs")?, "1 1");
+    site.sh(2, "test ! -e backup.sql; test ! -e notes")?;
 
     // The previous release reads the new records, and fills the place that this one has blocked.
     site.sh(1, "echo 3 | tee site.conf >web/main")?;

@@ -56,18 +56,6 @@ impl<'a> Versions<'a> {
         Ok(())
     }
 
-    /// Returns whether `version` is the previous release, and a node runs a later one.
-    pub(super) fn is_rollback_to_previous(&self, version: &str) -> bool {
-        version.parse().is_ok_and(|target: Release| target == Release::PREVIOUS)
-            && self.0.iter().any(|(_, release)| *release > Release::PREVIOUS)
-    }
-
-    /// Returns whether a node runs the previous release, and `version` is a later one.
-    pub(super) fn is_upgrade_from_previous(&self, version: &str) -> bool {
-        version.parse().is_ok_and(|target: Release| target > Release::PREVIOUS)
-            && self.0.iter().any(|(_, release)| *release == Release::PREVIOUS)
-    }
-
     /// Lists the nodes whose release `is_selected`, or returns `None` if there are none.
     fn describe(&self, is_selected: impl Fn(Release) -> bool) -> Option<String> {
         let selected = self.0.iter().filter(|(_, release)| is_selected(*release));
@@ -85,50 +73,39 @@ mod tests {
 
     #[test]
     fn interrupted_upgrade_can_continue_or_return() {
-        for target in ["0.8.0", "0.9.0 (bbb)", "0.9.1"] {
-            check(&["0.8.0 (aaa)", "0.9.0 (bbb)"], target).unwrap();
+        for target in ["0.9.0", "0.10.0 (bbb)", "0.10.1"] {
+            check(&["0.9.0 (aaa)", "0.10.0 (bbb)"], target).unwrap();
         }
     }
 
     #[test]
     fn outdated_node_is_named_with_the_way_forward() {
-        let message = check(&["0.8.0", "0.7.0"], "0.9.0").unwrap_err().to_string();
+        let message = check(&["0.9.0", "0.8.0"], "0.10.0").unwrap_err().to_string();
 
-        assert!(message.contains(": h2 (version 0.7.0) must run 0.8.0 first"), "{message}");
+        assert!(message.contains(": h2 (version 0.8.0) must run 0.9.0 first"), "{message}");
         assert!(message.contains("stop all agents") && message.contains("node rm"), "{message}");
     }
 
     #[test]
     fn upgrade_cannot_skip_a_release() {
-        let message = check(&["0.8.0", "0.9.0"], "0.10.0").unwrap_err().to_string();
+        let message = check(&["0.9.0", "0.10.0"], "0.11.0").unwrap_err().to_string();
 
-        assert!(message.contains("cluster with h1 (version 0.8.0); install each"), "{message}");
+        assert!(message.contains("cluster with h1 (version 0.9.0); install each"), "{message}");
     }
 
     #[test]
     fn rollback_cannot_skip_a_release() {
-        let message = check(&["0.10.0"], "0.8.0").unwrap_err().to_string();
+        let message = check(&["0.11.0"], "0.9.0").unwrap_err().to_string();
 
         assert!(message.contains("cannot skip a release"), "{message}");
     }
 
     #[test]
     fn rollback_ends_at_the_previous_release() {
-        for running in ["0.8.0", "0.9.0"] {
-            let message = check(&[running], "0.7.0").unwrap_err().to_string();
-            assert!(message.contains("return to 0.8.0 first"), "{message}");
+        for running in ["0.9.0", "0.10.0"] {
+            let message = check(&[running], "0.8.0").unwrap_err().to_string();
+            assert!(message.contains("return to 0.9.0 first"), "{message}");
         }
-    }
-
-    #[test]
-    fn rollback_needs_a_newer_node() {
-        let is_rollback = |running, target| {
-            Versions::of(&nodes(&[running])).unwrap().is_rollback_to_previous(target)
-        };
-
-        assert!(is_rollback("0.9.0", "0.8.0"));
-        assert!(!is_rollback("0.8.0", "0.8.0"));
-        assert!(!is_rollback("0.8.0", "0.9.0"));
     }
 
     fn check(running: &[&str], target: &str) -> anyhow::Result<()> {

@@ -14,11 +14,7 @@ pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
 pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
     if changes.len() > 1 {
         // If the batch applies nothing, send its first change alone to learn the reason.
-        let applied = match agent.send_batch(changes).await {
-            // An agent of 0.8.0 accepts only batches of policies.
-            Err(error) if error.is_invalid() => 0,
-            applied => applied?,
-        };
+        let applied = agent.send_batch(changes).await?;
         if applied > 0 {
             return Ok(applied.min(changes.len()));
         }

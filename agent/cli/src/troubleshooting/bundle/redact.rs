@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 /// too, and `*` stands for every key of a map.
 const FIELDS: &str = "
     id name node node_id network network_id state address addresses
-    version clock cluster certificate_expires vtep capabilities vxlan since
+    version clock cluster certificate_expires vtep vxlan since
     tables table tables.error flow_cache_off flow_cache_off.* findings severity subject
     encryption encryption.reason offer sealing suites suite sockets warnings offloads offload
     peers peers.path via fault networks unreachable unreachable.*

@@ -18,7 +18,7 @@ use super::{
     definition, endpoint_at,
     fallback::Tier,
     label_ports,
-    label_scope::{can_run, labels_apply, starts_dormant},
+    label_scope::can_run,
     labelled_service, may_serve, overridden_ports,
 };
 use crate::{cluster::EndpointKey, reachability::Reach, services::labels::ServiceLabels};
@@ -47,7 +47,6 @@ pub(super) fn add(
         view,
         network,
         settings,
-        labels_apply: labels_apply(view, settings),
         declared: current.keys().map(|name| (name.to_string(), name.clone())).collect_tree(),
         scoped,
     };
@@ -65,7 +64,6 @@ struct Matcher<'a> {
     view: &'a ClusterView,
     network: &'a Network,
     settings: &'a NetworkSettings,
-    labels_apply: bool,
     /// The record names of all declared services, by their text.
     declared: BTreeMap<String, Label>,
     /// The scope and record name of each service that is declared for one project, by its short name.
@@ -136,8 +134,7 @@ impl Matcher<'_> {
 
         // Labels configure only an undeclared service.
         let labelled = labelled_service(endpoint);
-        if self.labels_apply
-            && !self.is_declared(labelled)
+        if !self.is_declared(labelled)
             && let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels)
         {
             served.insert(labelled, Some(labels));
@@ -173,7 +170,7 @@ impl Matcher<'_> {
             condition.is_some_and(|condition| condition.health.checks.contains_key(result_name));
         let is_checked = match definition {
             Some(definition) => definition.check.is_some(),
-            None => check.is_some() && (has_result || !starts_dormant(self.view, endpoint)),
+            None => check.is_some() && (has_result || endpoint.must_pass_check),
         };
 
         // A draining backend can still serve as a fallback if no other backend is ready, but only

@@ -22,8 +22,6 @@ pub struct LabelFault {
 /// The reason why a label does not apply.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum LabelFaultKind {
-    /// The network has no label ports, and the cluster has a host of 0.8.0.
-    NotEnabled,
     /// The check of this container has never passed, and does not count until it does.
     CheckDormant(Label),
     /// None of the container's networks has a gateway, from which the check could connect.
@@ -142,9 +140,6 @@ impl Cluster {
             } else {
                 vec![LabelFaultKind::Declared]
             };
-        }
-        if !self.applies_labels(labelled.network.id) {
-            return vec![LabelFaultKind::NotEnabled];
         }
 
         let mut faults = Vec::new();

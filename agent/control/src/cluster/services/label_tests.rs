@@ -141,24 +141,17 @@ fn labels_publish_only_allowed_ports() {
 }
 
 #[test]
-fn check_and_preference_need_no_label_ports_once_every_host_is_upgraded() {
+fn check_and_preference_need_no_label_ports() {
     let app = network(1, "app");
-    let labelled = || {
-        let mut cluster =
-            with(without_label_ports(&app), &app, "web", 10, &[("weft.check", "tcp:80")]);
-        for n in [20, 21] {
-            cluster = with(cluster, &app, "web", n, &[("weft.prefer", "standby")]);
-        }
-        cluster
-    };
+    let mut cluster = with(without_label_ports(&app), &app, "web", 10, &[("weft.check", "tcp:80")]);
+    for n in [20, 21] {
+        cluster = with(cluster, &app, "web", n, &[("weft.prefer", "standby")]);
+    }
 
-    let upgraded = labelled().build();
-    assert_eq!(states(&upgraded, &app), ["starting", "ready", "standby"]);
-    assert_eq!(faults(&upgraded), [""; 0]);
+    let cluster = cluster.previous_node(3).build();
 
-    let mixed = labelled().previous_node(3).build();
-    assert_eq!(states(&mixed, &app), ["ready"; 3]);
-    assert_eq!(faults(&mixed), ["web: NotEnabled"]);
+    assert_eq!(states(&cluster, &app), ["starting", "ready", "standby"]);
+    assert_eq!(faults(&cluster), [""; 0]);
 }
 
 #[test]
@@ -186,10 +179,6 @@ fn dormant_check_counts_only_with_a_result() {
     let woken = report(dormant(without_label_ports(&app)), &app, 10, SERVING, failure).build();
     assert_eq!(states(&woken, &app), ["unhealthy"]);
     assert_eq!(faults(&woken), [""; 0]);
-
-    // Release 0.8.0 knows no dormant check on a network with label ports.
-    let mixed = dormant(allowing(&[&app])).previous_node(4).build();
-    assert_eq!(states(&mixed, &app), ["starting"]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Chooses the active backend of each active/standby service.
 //!
 //! The choice depends only on the backends' records and states, so all hosts agree without
-//! negotiating. Hosts of different releases must agree too, so the rule cannot change without a
-//! capability.
+//! negotiating. Hosts of different releases must agree too, so the rule cannot change without a new
+//! protocol number.
 
 use std::{
     cmp::Reverse,

@@ -52,8 +52,7 @@ impl Controller {
         let lists = settings_definition::updated(&SettingLists::from(&settings), update)?;
         settings.label_ports = lists.label_ports;
         settings.docker_api = lists.docker_api;
-        // Keep the overridden ports for as long as labels may publish any port. Release 0.8.0 would
-        // write them again.
+        // Keep the overridden ports for as long as labels may publish any port.
         if settings.label_ports.is_empty() {
             settings.overridden_ports.clear();
         }

@@ -1,4 +1,4 @@
-//! Checks from labels on a network without label ports, across upgrades and rollbacks.
+//! Checks from labels on a network without label ports.
 
 use weft_model::{CheckResult, Labels};
 
@@ -7,7 +7,7 @@ use crate::request::Description;
 
 #[test]
 fn new_container_must_pass_its_check() {
-    let mut site = Site::start_beside(Builder::default().node(2));
+    let mut site = Site::start();
     assert_eq!(site.state(), "starting");
 
     site.report(failure());
@@ -15,9 +15,9 @@ fn new_container_must_pass_its_check() {
 }
 
 #[test]
-fn upgrade_wakes_a_check_at_its_first_success() {
-    let mut site = Site::start_beside(Builder::default().previous_node(2));
-    site.set_peer(Builder::default().node(2));
+fn dormant_check_wakes_at_its_first_success() {
+    let mut site = Site::start();
+    site.lab.node.local_mut(site.web).endpoint.must_pass_check = false;
     site.describe();
     assert_eq!(site.state(), "ready");
 
@@ -29,24 +29,11 @@ fn upgrade_wakes_a_check_at_its_first_success() {
     assert_eq!(site.state(), "unhealthy");
 }
 
-#[test]
-fn second_upgrade_leaves_no_gap() {
-    let mut site = Site::start_beside(Builder::default().node(2));
-    site.report(CheckResult::Healthy);
-
-    site.set_peer(Builder::default().previous_node(2));
-    site.lab.step(Event::CheckResults(Arc::default()));
-    assert_eq!(site.state(), "ready");
-
-    site.set_peer(Builder::default().node(2));
-    assert_eq!(site.state(), "ready");
-}
-
 fn failure() -> CheckResult {
     CheckResult::Unhealthy("refused".into())
 }
 
-/// A host with one peer, and a backend of `web` that has a check in its labels.
+/// A host with a backend of `web` that has a check in its labels.
 struct Site {
     lab: Lab,
     app: NetworkId,
@@ -54,21 +41,15 @@ struct Site {
 }
 
 impl Site {
-    fn start_beside(peer: Builder) -> Self {
+    fn start() -> Self {
         let mut lab = Lab::new();
         lab.tick_after(20);
         let Ok(Answer::Network(app)) = lab.create("app") else { panic!("no network") };
         let Some(Ok(Answer::Endpoint(web))) = lab.attach("web") else { panic!("no endpoint") };
 
         let mut site = Self { lab, app, web };
-        site.set_peer(peer);
         site.describe();
         site
-    }
-
-    fn set_peer(&mut self, peer: Builder) {
-        self.lab.others = ClusterView::clone(&peer.view());
-        self.lab.publish(Vec::new());
     }
 
     /// Delivers the container's labels, as an engine does after the attach and after an agent's start.

@@ -600,8 +600,7 @@ fn service_name(cluster: &Cluster, endpoint: &Endpoint) -> Option<Label> {
         }
     }
 
-    let is_labelled = cluster.applies_labels(endpoint.network) && has_service_labels(endpoint);
-    is_labelled.then(|| endpoint.name.clone())
+    has_service_labels(endpoint).then(|| endpoint.name.clone())
 }
 
 fn is_declared(cluster: &Cluster, network: NetworkId, name: &Label) -> bool {

@@ -140,11 +140,6 @@ impl Model {
         };
         let ServiceLabels { publish, check, prefer } = labels;
         let mut networks = self.networks_of(container);
-        if *check
-            && networks.iter().any(|network| self.dormant.contains(&container.endpoint(network)))
-        {
-            findings.permit("label-ignored");
-        }
         // It is enough that one of the container's networks has label ports.
         if networks.iter().any(|network| self.allows_labels(network)) {
             networks.retain(|network| self.allows_labels(network));
@@ -157,10 +152,6 @@ impl Model {
                 {
                     findings.require("label-conflict");
                 }
-                continue;
-            }
-            if !self.applies_labels(network) {
-                findings.require("label-ignored");
                 continue;
             }
             if prefer.is_some_and(|prefer| prefer != self.preference(network, name, container)) {

@@ -56,26 +56,9 @@ impl Model {
         self.facts.contains_key(&Key::LabelPorts(network.to_owned()))
     }
 
-    /// Returns whether labels other than `weft.publish` apply on `network`.
-    pub(super) fn applies_labels(&self, network: &str) -> bool {
-        self.allows_labels(network) || self.previous.is_empty()
-    }
-
-    /// Records that `host` has been upgraded. The checks that wake count only once they pass.
-    pub(in crate::soak) fn upgrade(&mut self, host: u8) {
-        let mut dormant = Vec::new();
-        for container in self.containers.values().filter(|container| container.sick) {
-            let networks = self.networks_of(container).into_iter();
-            let ignoring = networks.filter(|network| !self.applies_labels(network));
-            dormant.extend(ignoring.map(|network| container.endpoint(&network)));
-        }
-        self.dormant.extend(dormant);
-        self.previous.remove(&host);
-    }
-
     /// Returns whether the backends' labels configure the service.
     pub(super) fn follows_labels(&self, network: &str, name: &str) -> bool {
-        self.applies_labels(network) && self.service(network, name).is_none()
+        self.service(network, name).is_none()
     }
 
     pub(in crate::soak) fn backends(&self, network: &str, name: &str) -> Vec<&Container> {
@@ -132,10 +115,8 @@ impl Model {
     }
 
     pub(super) fn fails_check(&self, network: &str, name: &str, backend: &Container) -> bool {
-        let has_label =
-            backend.spec.labels.check && !self.dormant.contains(&backend.endpoint(network));
         let is_checked = self.service(network, name).is_some_and(|service| service.check)
-            || self.follows_labels(network, name) && has_label;
+            || self.follows_labels(network, name) && backend.spec.labels.check;
         is_checked && backend.sick
     }
 

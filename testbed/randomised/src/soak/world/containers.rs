@@ -267,9 +267,6 @@ impl World {
         need(container.sick != sick)?;
         locked(&self.sandboxes).get(&container.uid).ok_or(Failure::Skipped)?.server.set_sick(sick);
         self.model().containers.entry(container.uid.clone()).and_modify(|it| it.sick = sick);
-        self.model()
-            .dormant
-            .retain(|key| !matches!(key, Key::Endpoint(_, uid) if *uid == container.uid));
         Ok(())
     }
 

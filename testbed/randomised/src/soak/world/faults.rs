@@ -75,7 +75,6 @@ impl World {
         need(node.is_previous())?;
         self.kill(node, true)?;
         node.upgrade()?;
-        self.model().upgrade(node.number);
         Ok(node.start_agent()?)
     }
 

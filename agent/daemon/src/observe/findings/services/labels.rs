@@ -40,16 +40,6 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
     let of_port = |port| format!("port {} of {subject}", port_name(port));
 
     let (id, subject, problem, remedy) = match kind {
-        LabelFaultKind::NotEnabled => (
-            FindingId::LabelIgnored,
-            subject,
-            "its containers have service labels, which need --label-ports while a host runs 0.8.0"
-                .to_owned(),
-            format!(
-                "upgrade every host, or run `{}`",
-                command!("weft network update {} --label-ports PORTS", network)
-            ),
-        ),
         LabelFaultKind::CheckDormant(container) => (
             FindingId::LabelIgnored,
             format!("check of {subject}"),

@@ -48,5 +48,5 @@ pub use weft_zone::{
     Asker, Attachment, Backend, BackendPort, Client, Collision, Container, Directory, Ended,
     EngineNetwork, EngineView, Entry, Forward, LINKS_LABEL, NameHistory, NetworkNames, Outcome,
     ProjectHistory, ProjectList, ProjectNames, Reply, Scope, Service, Transport, UDP_PAYLOAD,
-    is_top_level_domain, short_names, why_never_asked,
+    short_names, why_never_asked,
 };

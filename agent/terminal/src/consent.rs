@@ -1,5 +1,5 @@
 //! Confirms a side effect, such as closing a live port or losing a key. A user on a terminal is asked.
-//! A script gets a warning, because a command that succeeded in a script must keep succeeding.
+//! A script cannot answer, so it is refused unless it passes `--force`.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -20,18 +20,15 @@ use super::output;
 /// The remedy for a command that takes another service's port.
 pub const OTHER_PORT: &str = "choose another port, or repeat the command with --force";
 
-/// Asks the user to confirm `effect`, unless `force` is set. Without a terminal, only prints a
-/// warning. If the user declines, fails with an error that ends in `remedy`.
+/// Asks the user to confirm `effect`, unless `force` is set. If the user declines or there is no
+/// terminal, fails with an error that ends in `remedy`, which must name `--force`.
 pub fn require(force: bool, effect: &str, remedy: &str) -> anyhow::Result<()> {
     if force {
         return Ok(());
     }
-    if is_interactive() {
-        let question = format!("This command would {effect}. Continue?");
-        ensure!(ask(&question)?, "this command would {effect}; {remedy}");
-    } else {
-        output::warn(format_args!("this command will {effect}"));
-    }
+
+    let is_confirmed = is_interactive() && ask(&format!("This command would {effect}. Continue?"))?;
+    ensure!(is_confirmed, "this command would {effect}; {remedy}");
     Ok(())
 }
 

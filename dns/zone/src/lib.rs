@@ -39,5 +39,4 @@ pub use project::{
 };
 pub use service::{Backend, BackendPort, NAMED_PORT_PREFIX, NamedPort, Service};
 pub use special_names::why_never_asked;
-pub use top_level::is_top_level_domain;
 pub use view::Scope;

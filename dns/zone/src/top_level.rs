@@ -4,7 +4,7 @@
 use std::{collections::HashSet, sync::LazyLock};
 
 /// Returns whether `label` is a public top-level domain, such as `dev`.
-pub fn is_top_level_domain(label: &str) -> bool {
+pub(crate) fn is_top_level_domain(label: &str) -> bool {
     TOP_LEVEL_DOMAINS.contains(label)
 }
 

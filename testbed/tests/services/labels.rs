@@ -61,7 +61,7 @@ fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
     ensure!(lab.host(2).weft("service ls")?.ok()?.contains("labels"));
     lab.host(2).weft("service rm web")?.refused(1, &["container labels"])?;
 
-    // Each command asks before it closes the port as a side effect.
+    // Each command asks before it closes the port as a side effect, and refuses a script.
     let apply = |name: &str, text: &str| {
         let file = lab.dir().join(name);
         fs::write(&file, text).map(|()| format!("apply -f {}", file.display()))
@@ -82,6 +82,7 @@ fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
     ] {
         let ran = lab.host(2).weft_on_terminal(command, "n")?;
         ensure!(ran.code == 1 && ran.stdout.contains("port 8080/tcp of service web"), "{ran}");
+        lab.host(2).weft(command)?.refused(1, &["port 8080/tcp of service web", "--force"])?;
     }
     let preview = lab.host(2).weft(&format!("{declares} --dry-run"))?;
     ensure!(preview.code == 0 && preview.stderr.contains("would close port 8080"), "{preview}");

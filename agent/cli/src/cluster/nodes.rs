@@ -136,7 +136,8 @@ enum Command {
         /// Node names or IDs, as shown by `weft node ls`
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Do not ask before removing a working host that has the only known copy of the CA key
+        /// Do not ask before removing a working host that has the only known copy of the CA key.
+        /// Without a terminal, the command refuses that unless you pass this option
         #[arg(long)]
         force: bool,
     },

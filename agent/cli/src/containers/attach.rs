@@ -80,7 +80,8 @@ pub(crate) struct EndpointOptions {
     /// Set a label on the container
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub(crate) label: Vec<(String, String)>,
-    /// Do not ask before taking a port that a service has from a label
+    /// Do not ask before taking a port that a service has from a label.
+    /// Without a terminal, the command refuses that unless you pass this option
     #[arg(long)]
     pub(crate) force: bool,
 }

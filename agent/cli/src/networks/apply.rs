@@ -49,7 +49,8 @@ pub(crate) struct Apply {
     /// that --prune also removes them
     #[arg(long)]
     adopt: bool,
-    /// Do not ask before closing a port that container labels publish
+    /// Do not ask before closing a port that container labels publish.
+    /// Without a terminal, the command refuses that unless you pass this option
     #[arg(long)]
     force: bool,
 }

@@ -241,7 +241,6 @@ impl Create {
         }
 
         let network = &created.network;
-        top_level_domain_warning(&network.name).into_iter().for_each(output::warn);
         host_access::warn_if_isolated(network);
         recommend_ipv6(agent, network).await;
 
@@ -396,13 +395,4 @@ fn parse_option(text: &str) -> Result<(String, String), String> {
 fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
     let (name, ip) = parse_pair(text).map_err(|_| "expected NAME=IP, such as router=10.0.0.5")?;
     Ok((name, parse::address(&ip)?))
-}
-
-/// Returns a warning if the network name is a top-level domain, because container names can then
-/// shadow public domains.
-pub(crate) fn top_level_domain_warning(name: &Label) -> Option<String> {
-    weft_dns::is_top_level_domain(name.as_str()).then(|| format!(
-        "network name {name} is also a top-level domain: on this network, a container named web \
-         shadows the public domain web.{name}; other .{name} domains resolve normally"
-    ))
 }

@@ -61,7 +61,8 @@ pub(crate) struct Publish {
     /// port is already published, replaces its ranges
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow_from: Vec<Cidr>,
-    /// Do not ask before taking a port that another service has from a label
+    /// Do not ask before taking a port that another service has from a label.
+    /// Without a terminal, the command refuses that unless you pass this option
     #[arg(long)]
     force: bool,
 }

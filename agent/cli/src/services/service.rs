@@ -51,7 +51,8 @@ enum Command {
     Create {
         #[command(flatten)]
         create: Box<Create>,
-        /// Do not ask before closing a port that container labels publish
+        /// Do not ask before closing a port that container labels publish.
+        /// Without a terminal, the command refuses that unless you pass this option
         #[arg(long)]
         force: bool,
     },
@@ -180,7 +181,8 @@ struct Update {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Do not ask before taking a port that another service has from a label
+    /// Do not ask before taking a port that another service has from a label.
+    /// Without a terminal, the command refuses that unless you pass this option
     #[arg(long)]
     force: bool,
 }

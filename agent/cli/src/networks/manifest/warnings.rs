@@ -4,10 +4,7 @@ use weft_api::types::{DryRunOutcome, ServiceStatus};
 use weft_control::apply::{Change, Manifest, NetworkEntry, Plan, Problem, Undeclared, of_policy};
 use weft_shell::command;
 
-use crate::{
-    networks::{network::top_level_domain_warning, policy::open_family},
-    services::service::spanning_warning,
-};
+use crate::{networks::policy::open_family, services::service::spanning_warning};
 
 /// Returns the warnings for a plan whose dry run had `outcome`. `services` are the services that
 /// exist before the plan is applied.
@@ -41,22 +38,18 @@ fn of_undeclared(object: &Undeclared) -> Problem {
     Problem { line: None, message: format!("{object} is not in the file and stays; {remedy}") }
 }
 
-/// Returns the warning for a new network or service, or `None` if the change needs none.
+/// Returns the warning for a new service, or `None` if the change needs none.
 fn of_change(change: &Change, services: &[ServiceStatus]) -> Option<String> {
-    match change {
-        Change::CreateNetwork(network) => top_level_domain_warning(&network.name),
-        Change::CreateService(new) => {
-            let before = services.iter().find(|service| {
-                service.name == new.name && service.network.as_str() == new.network
-            })?;
-            let replaced = before.from_labels.then(|| {
-                let name = new.name.as_service();
-                format!("service {name} replaces the ports and checks in its containers' labels")
-            });
-            spanning_warning(before).or(replaced)
-        }
-        _ => None,
-    }
+    let Change::CreateService(new) = change else { return None };
+    let before = services
+        .iter()
+        .find(|service| service.name == new.name && service.network.as_str() == new.network)?;
+
+    let replaced = before.from_labels.then(|| {
+        let name = new.name.as_service();
+        format!("service {name} replaces the ports and checks in its containers' labels")
+    });
+    spanning_warning(before).or(replaced)
 }
 
 /// Warns of selectors that match nothing, and of egress that is denied for only one IP family.

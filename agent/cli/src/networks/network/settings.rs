@@ -87,8 +87,9 @@ pub(super) struct Update {
     /// and clear their change-lost findings
     #[arg(long)]
     dismiss_conflicts: bool,
-    /// Do not ask before closing a published port or encrypting. With --encrypted, also accept
-    /// unreachable hosts, which are cut off and send clear text until they have contact
+    /// Do not ask before closing a published port or encrypting. A script needs this option to
+    /// close a port. With --encrypted, also accept unreachable hosts, which are cut off and send
+    /// clear text until they have contact
     #[arg(long)]
     force: bool,
 }
@@ -113,8 +114,9 @@ impl Settings {
         force: bool,
     ) -> anyhow::Result<()> {
         let remedy = format!(
-            "run `{}` to extend the list, or use --label-ports and --force to replace it",
-            command!("weft network update {} --label-ports-add PORTS", network)
+            "run `{}` to extend the list, or `{}` to replace it",
+            command!("weft network update {} --label-ports-add PORTS", network),
+            command!("weft network update {} --label-ports PORTS --force", network)
         );
         check_label_ports(agent, network, self.label_ports.clone(), force, &remedy).await
     }

@@ -234,7 +234,9 @@ impl World {
         }
         let file = node.host.dir().join("apply.toml");
         fs::write(&file, toml(manifest.as_ref()))?;
-        self.request(node, || node.cli(&format!("apply --prune -f {}", file.display())))?;
+        // A declared service may close the port in its backends' labels.
+        let command = format!("apply --prune --force -f {}", file.display());
+        self.request(node, || node.cli(&command))?;
         let Some(manifest) = manifest else {
             let key = Key::Network(self.network(APPLIED)?);
             self.model().write(node.number, key, None);

@@ -366,6 +366,12 @@ impl ClientError {
         self.is_conflict() && cause == Some(field)
     }
 
+    /// Returns whether the agent has rejected the request itself, with a 4xx status. Any other error
+    /// leaves the answer unknown.
+    pub fn is_rejected(&self) -> bool {
+        self.refusal().is_some_and(|(status, _)| status.is_client_error())
+    }
+
     /// Returns whether the agent responded with 404 Not Found.
     pub fn is_missing(&self) -> bool {
         self.refusal().is_some_and(|(status, _)| status == StatusCode::NOT_FOUND)

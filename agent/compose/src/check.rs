@@ -11,7 +11,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use weft_api::client::Client;
-use weft_terminal::{findings::Unhealthy, output::Output};
+use weft_terminal::{
+    findings::Unhealthy,
+    output::{self, Output},
+};
 
 use self::plan::Plan;
 use super::{
@@ -60,7 +63,15 @@ impl Check {
         }
 
         let mut project = program.project()?;
-        let mut state = HostState::read(agent, &program, &project).await;
+        let mut state = HostState::default();
+        match state.read_cluster(agent).await {
+            // A mere check works without the agent, but the written file depends on its networks.
+            Err(error) if self.write.is_none() => {
+                output::warn(format_args!("the other hosts and projects are not checked: {error}"))
+            }
+            result => result?,
+        }
+        state.read_host(&program, &project);
         state.complete(&mut project);
 
         let (mut outcome, plan) = match &files {

@@ -46,7 +46,7 @@ pub async fn for_change(
     match agent.dry_run(&request).await {
         Ok(outcome) => for_closing(force, &outcome.closed_ports, remedy),
         // The change is invalid. Let the real request report that.
-        Err(error) if error.refusal().is_some_and(|(status, _)| status.is_client_error()) => Ok(()),
+        Err(error) if error.is_rejected() => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

@@ -8,6 +8,7 @@ mod commands;
 mod dashboard;
 mod demo;
 mod documentation;
+mod failed_requests;
 mod findings;
 mod firewalls;
 mod host_settings;

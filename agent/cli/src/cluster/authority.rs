@@ -30,10 +30,20 @@ enum Command {
 
 impl Authority {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        if matches!(self.command, Command::Replace) {
+        let replaces = matches!(self.command, Command::Replace);
+        if replaces {
             agent.replace_authority().await?;
         }
-        let authorities = agent.authorities().await?;
+
+        let authorities = match agent.authorities().await {
+            Err(error) if replaces => {
+                output::warn(format_args!(
+                    "the CA was replaced, but cannot be listed: {error}; run `weft authority ls`"
+                ));
+                return Ok(());
+            }
+            authorities => authorities?,
+        };
         let row = |status: &AuthorityStatus| {
             let state = if status.present { "current" } else { "retiring" };
             let needed_by = output::list(&status.needed_by);

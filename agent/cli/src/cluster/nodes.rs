@@ -189,12 +189,14 @@ async fn remove(
     agent: &Client,
     out: &mut Output<'_>,
 ) -> anyhow::Result<()> {
-    let before = issuers(agent).await.unwrap_or_default();
+    let before = agent.issuers().await?;
     check_ca_key(nodes, &before, force, agent).await?;
+
     let remove = async |node: &String| agent.remove_node(node).await;
     let removed = out.remove_each(nodes, remove).await;
 
-    let Some(after) = issuers(agent).await else { return removed };
+    // Nodes may be gone now, so a failure to look for warnings must not fail the command.
+    let Ok(after) = agent.issuers().await else { return removed };
     for former in &before {
         if after.iter().any(|issuer| issuer.id == former.id) {
             continue;
@@ -254,10 +256,6 @@ async fn check_ca_key(
          `weft backup > FILE` on {name} and repeat this command with --force"
     );
     consent::require(force, &effect, &remedy)
-}
-
-async fn issuers(agent: &Client) -> Option<Vec<IssuerStatus>> {
-    agent.issuers().await.ok()
 }
 
 const HEADINGS: [&str; 9] =

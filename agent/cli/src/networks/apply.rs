@@ -296,26 +296,26 @@ impl Applier<'_> {
     async fn warn_of_file(&self, plan: &Plan, outcome: &DryRunOutcome) -> anyhow::Result<()> {
         let services = self.agent.services(None).await?;
         let mut warnings = manifest::warnings(self.run.manifest(), plan, outcome, &services);
-        warnings.extend(self.selector_warnings().await);
+        warnings.extend(self.selector_warnings().await?);
         list(self.file, warnings).lines().for_each(output::warn);
         Ok(())
     }
 
-    async fn selector_warnings(&self) -> Vec<Problem> {
+    async fn selector_warnings(&self) -> anyhow::Result<Vec<Problem>> {
         let networks = &self.run.manifest().networks;
         let mut problems = Vec::new();
         if networks.iter().all(|entry| entry.policies.is_empty()) {
-            return problems;
+            return Ok(problems);
         }
 
-        let endpoints = selectors::endpoints(self.agent).await;
+        let endpoints = self.agent.endpoints().await?;
         for entry in networks {
             for (place, policy) in &entry.policies {
                 let warnings = selectors::warnings(policy, &entry.request.name, &endpoints);
                 problems.extend(warnings.into_iter().map(|(key, text)| place.problem(key, text)));
             }
         }
-        problems
+        Ok(problems)
     }
 
     /// Sends `steps` in order, and returns the error of the first that fails.

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, slice};
 
 use weft_api::{
+    client::ClientError,
     text::first_names,
     types::{DryRun, DryRunOutcome, NameRefusal, PolicyStatus},
 };
@@ -17,10 +18,13 @@ use crate::Client;
 
 /// Prepares for the removal of the policies in `removed`. If DNS would afterwards refuse names that
 /// containers are using, adds `--resolve` policies for those names. Returns the refusals, for the
-/// caller to pass to `warn`. Errors are ignored, so that they cannot prevent the removal.
-pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) -> Vec<NameRefusal> {
+/// caller to pass to `warn`.
+pub(crate) async fn before_removal(
+    agent: &Client,
+    removed: &[&PolicyStatus],
+) -> Result<Vec<NameRefusal>, ClientError> {
     if !removed.iter().any(|status| status.policy.to_policy().may_prevent_refusal()) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
 
     let changes = removed.iter().map(|status| Change::RemovePolicy {
@@ -28,15 +32,17 @@ pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) ->
         name: status.name.clone(),
     });
     let request = DryRun { changes: changes.collect(), flows: false };
-    let outcome = agent.dry_run(&request).await.unwrap_or_default();
+    let outcome = agent.dry_run(&request).await?;
 
     let mut refusals = outcome.name_refusals;
     for refusal in &mut refusals {
-        if keep_names(agent, slice::from_ref(&*refusal)).await.is_err() {
-            refusal.policies.clear();
+        match keep_names(agent, slice::from_ref(&*refusal)).await {
+            // Only warn, or a network at its limit of policies could never lose this one.
+            Err(error) if error.is_rejected() => refusal.policies.clear(),
+            kept => kept?,
         }
     }
-    refusals
+    Ok(refusals)
 }
 
 /// Returns whether `manifest` has its own list of names for the source of `refusal`.
@@ -79,7 +85,10 @@ pub(crate) async fn check_with_kept(
 
 /// Adds the `--resolve` policies that keep the names in use resolving. The policies have no owner,
 /// so that a plain `weft apply --prune` does not remove them.
-pub(crate) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyhow::Result<()> {
+pub(crate) async fn keep_names(
+    agent: &Client,
+    refusals: &[NameRefusal],
+) -> Result<(), ClientError> {
     for NameRefusal { network, policies, .. } in refusals {
         for policy in policies {
             agent.add_policy(network, None, policy).await?;

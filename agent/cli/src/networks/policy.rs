@@ -235,9 +235,9 @@ async fn remove(
     agent: &Client,
     out: &mut Output<'_>,
 ) -> anyhow::Result<()> {
-    let before = agent.policies(Some(network)).await.unwrap_or_default();
+    let before = agent.policies(Some(network)).await?;
     let removed: Vec<_> = before.iter().filter(|status| names.contains(&status.name)).collect();
-    let refusals = name_refusals::before_removal(agent, &removed).await;
+    let refusals = name_refusals::before_removal(agent, &removed).await?;
 
     // Warn even after a failure, because some of the policies may be gone.
     let outcome =
@@ -260,17 +260,25 @@ async fn add(
 ) -> anyhow::Result<()> {
     let is_enforced_deny = policy.action == PolicyAction::Deny && !policy.audit;
     let effects = if is_enforced_deny || policy.to_policy().may_start_refusal() {
-        policy_trial::effects(agent, network, vec![policy.clone()]).await
+        policy_trial::effects(agent, network, policy.clone()).await
     } else {
-        DryRunOutcome::default()
+        Ok(DryRunOutcome::default())
     };
 
     let name = agent.add_policy(network, None, &policy).await?;
     out.show_line(&name, &name)?;
-    name_refusals::warn(&effects.name_refusals);
-    host_access::warn(&effects.closed_to_hosts);
 
     // The policy exists now, so a failure to look for warnings must not fail the command.
+    match effects {
+        Ok(effects) => {
+            name_refusals::warn(&effects.name_refusals);
+            host_access::warn(&effects.closed_to_hosts);
+        }
+        Err(error) => output::warn(format_args!(
+            "cannot check which names and hosts policy {name} affects: {error:#}"
+        )),
+    }
+
     let policies = agent.policies(Some(network)).await.unwrap_or_default();
     if let Some(added) = policies.iter().find(|status| status.name == name) {
         warn_of_added(agent, added, &policies).await;
@@ -337,7 +345,7 @@ fn has_default_deny_for(policy: &weft_model::Policy, policies: &[PolicyStatus]) 
 /// selects. Learning lifts only default denies, and not a deny that names its sources, such as the
 /// one that `weft policy suggest` writes for a service with several networks.
 async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, policies: &[PolicyStatus]) {
-    let mut learners = selectors::endpoints(agent).await;
+    let Ok(mut learners) = agent.endpoints().await else { return };
     learners.retain(|endpoint| {
         endpoint.network == learning.network && selectors::selects(&learning.policy.from, endpoint)
     });
@@ -391,7 +399,8 @@ fn port(text: &str) -> Result<PortRange, String> {
 }
 
 async fn warn_of_selectors(agent: &Client, policies: &[PolicyStatus]) {
-    let endpoints = selectors::endpoints(agent).await;
+    // Without the endpoints, every selector would seem to match nothing.
+    let Ok(endpoints) = agent.endpoints().await else { return };
     for status @ PolicyStatus { name, network, policy, .. } in policies {
         warn_of_unmatched(status);
         for (key, text) in selectors::warnings(policy, network, &endpoints) {

@@ -6,18 +6,14 @@ use weft_model::Label;
 
 use crate::Client;
 
-/// Returns the effects of adding `policies`, for use in warnings. If the dry run fails, the result
-/// is empty, because the real request reports the error.
+/// Returns the effects of adding `policy`, for use in warnings.
 pub(super) async fn effects(
     agent: &Client,
     network: &str,
-    policies: Vec<PolicyFields>,
-) -> DryRunOutcome {
-    let Ok(changes) = additions(agent, network, policies).await else {
-        return DryRunOutcome::default();
-    };
-    let request = DryRun { changes, flows: false };
-    agent.dry_run(&request).await.unwrap_or_default()
+    policy: PolicyFields,
+) -> anyhow::Result<DryRunOutcome> {
+    let changes = additions(agent, network, vec![policy]).await?;
+    Ok(agent.dry_run(&DryRun { changes, flows: false }).await?)
 }
 
 /// Returns the changes that add `policies` to the network with the name or ID `network`.

@@ -180,11 +180,6 @@ fn has_dns_name(endpoint: &EndpointStatus, name: &str) -> bool {
         || replica_name(endpoint).as_str() == name
 }
 
-/// Lists the endpoints for [`warnings`]. The result is empty if the request fails.
-pub(crate) async fn endpoints(agent: &Client) -> Vec<EndpointStatus> {
-    agent.endpoints().await.unwrap_or_default()
-}
-
 /// Returns whether `text` could be `SERVICE.PROJECT`, and the `resolved` selector has another project.
 fn names_other_project(text: &str, resolved: &str) -> bool {
     let Ok(given) = text.parse::<Selector>() else { return false };

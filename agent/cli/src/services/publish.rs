@@ -13,7 +13,9 @@ use weft_terminal::{
     output::{self, Format, Output},
 };
 
-use super::service::{describe_publication, explain_undeclared, print_summary, spanning_warning};
+use super::service::{
+    self, describe_publication, explain_undeclared, print_summary, spanning_warning,
+};
 use crate::{Client, common::parse};
 
 /// Publish a service's port on the hosts
@@ -144,7 +146,7 @@ impl Publish {
 
         // Container labels may define the service so far. Publishing a port then turns it into a
         // declared service, which takes over the ports from the labels.
-        let before = agent.service(&self.service, network).await.ok();
+        let before = service::find(agent, &self.service, network).await?;
         let is_labelled = before.as_ref().is_some_and(|before| before.from_labels);
         let old_ports = before.map_or_default(|before| before.published.clone());
 

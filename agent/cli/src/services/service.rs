@@ -227,17 +227,17 @@ impl Service {
 impl Create {
     /// Creates the service, or updates it if it exists.
     async fn run(self, force: bool, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let before = agent.service(&self.name, Some(&self.network)).await;
+        let before = find(agent, &self.name, Some(&self.network)).await?;
         // Update the service if it is already declared. An implied service, which exists only
         // through its containers' names or labels, has no declaration, so it is created below.
-        if let Ok(before) = &before
+        if let Some(before) = &before
             && before.mode != ServiceMode::Implied
         {
             return Update { force, ..self.into() }.change(before, agent, out).await;
         }
 
         let request = self.into_request()?;
-        let replaces_labels = before.as_ref().is_ok_and(|before| before.from_labels);
+        let replaces_labels = before.as_ref().is_some_and(|before| before.from_labels);
         if replaces_labels || !request.published.is_empty() {
             let remedy = "correct the ports in --publish, or repeat the command with --force";
             consent::for_change(agent, force, Change::CreateService(request.clone()), remedy)
@@ -245,7 +245,7 @@ impl Create {
         }
 
         let created = agent.create_service(&request).await?;
-        warn_if_labels_replaced(before.as_ref().ok());
+        warn_if_labels_replaced(before.as_ref());
         if let Some(warning) = spanning_warning(&created) {
             output::warn(warning);
         }
@@ -439,6 +439,19 @@ fn warn_of_removed_ports(before: &ServiceStatus, after: &ServiceStatus) {
     };
     let subject = format!("the VIP of service {} no longer forwards", after.name.as_service());
     output::warn_of_removed(subject, removed.iter(), "");
+}
+
+/// Reads a service before a change that may declare it. Returns `None` if the agent rejects the name,
+/// because the change then creates the service or reports the reason.
+pub(super) async fn find(
+    agent: &Client,
+    name: &Label,
+    network: Option<&str>,
+) -> Result<Option<ServiceStatus>, ClientError> {
+    match agent.service(name, network).await {
+        Err(error) if error.is_rejected() => Ok(None),
+        service => service.map(Some),
+    }
 }
 
 async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Result<()> {

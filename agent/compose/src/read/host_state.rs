@@ -76,28 +76,22 @@ pub(crate) struct HostState {
 }
 
 impl HostState {
-    /// Reads as much as possible, and prints a warning for each part that is missing.
-    pub(crate) async fn read(agent: &Client, program: &Program, project: &Project) -> Self {
-        let mut state = Self::default();
-        if let Err(error) = state.read_cluster(agent).await {
-            output::warn(format_args!("the other hosts and projects are not checked: {error}"));
-        }
-
-        if program.is_docker_stopped || state.read_docker(Docker::PLAIN, project).is_err() {
+    /// Reads as much of this host as possible, and prints a warning for each part that is missing.
+    pub(crate) fn read_host(&mut self, program: &Program, project: &Project) {
+        if program.is_docker_stopped || self.read_docker(Docker::PLAIN, project).is_err() {
             output::warn(
                 "images, volumes and external networks are not checked, because Docker is not \
                  reachable",
             );
-        } else if let Err(error) = state.read_binding() {
+        } else if let Err(error) = self.read_binding() {
             output::warn(format_args!(
                 "Docker's default address for ports is not checked: {error}"
             ));
         }
 
-        if let Err(error) = state.read_files(program, project) {
+        if let Err(error) = self.read_files(program, project) {
             output::warn(format_args!("the checks are incomplete: {error:#}"));
         }
-        state
     }
 
     /// Reads everything, or fails. A deployment must not mistake a failed reading for a missing
@@ -251,7 +245,8 @@ impl HostState {
             .any(|mount| mount.kind == "volume")
     }
 
-    async fn read_cluster(&mut self, agent: &Client) -> anyhow::Result<()> {
+    /// Reads the endpoints, the networks and the default encryption from the agent.
+    pub(crate) async fn read_cluster(&mut self, agent: &Client) -> anyhow::Result<()> {
         self.endpoints = agent.endpoints().await?;
         self.networks = agent.networks().await?;
         self.default_encryption = agent.default_encryption().await?;

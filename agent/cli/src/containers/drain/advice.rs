@@ -17,8 +17,16 @@ pub(super) async fn warn(
     ignore: &[String],
 ) -> BTreeSet<EndpointId> {
     // The drain has begun, so a failed query must not fail the command.
-    let endpoints = agent.endpoints().await.unwrap_or_default();
-    let services = agent.services(None).await.unwrap_or_default();
+    let (endpoints, services) = match tokio::try_join!(agent.endpoints(), agent.services(None)) {
+        Ok(lists) => lists,
+        Err(error) => {
+            output::warn(format_args!(
+                "cannot check whether clients have another backend: {error}"
+            ));
+            return BTreeSet::new();
+        }
+    };
+
     let Advice { warnings, replaced } = of_services(begun, &endpoints, &services);
     warnings.iter().for_each(output::warn);
 

@@ -154,8 +154,9 @@ impl Update {
         );
 
         self.settings.check_open_ports(agent, &self.network, self.force).await?;
+        let before = agent.network(&self.network).await?.settings;
         if let Some(additions) = &additions {
-            self.check_added_ports(agent, &additions.label_ports).await?;
+            self.check_added_ports(agent, &before, &additions.label_ports).await?;
         }
         let mut encryption = None;
         if self.encrypted == Some(true) {
@@ -177,7 +178,8 @@ impl Update {
         if let Some(additions) = &additions {
             self.extend_lists(agent, additions).await?;
         }
-        let mut status = self.replace_lists(agent, replacements.unwrap_or_default()).await?;
+        let mut status =
+            self.replace_lists(agent, &before, replacements.unwrap_or_default()).await?;
         if self.dismiss_conflicts {
             agent.dismiss_conflicts(&self.network).await?;
         }
@@ -185,7 +187,9 @@ impl Update {
         // Turn encryption on last, because it cannot be undone.
         if let Some(encryption) = encryption {
             encryption.run(agent).await?;
-            status = agent.network(&self.network).await?;
+            // The network is encrypted now, so a failed reading must not fail the command.
+            status.network.encrypted = true;
+            status = agent.network(&self.network).await.unwrap_or(status);
         }
 
         let name = &status.network.name;
@@ -220,14 +224,17 @@ impl Update {
     /// Asks for consent if allowing the `added` ports would close a published port. If the labels
     /// of two containers ask for the same host port, the older container gets it. Allowing a port
     /// on this network can therefore take it from a container on another network.
-    async fn check_added_ports(&self, agent: &Client, added: &[PortRange]) -> anyhow::Result<()> {
+    async fn check_added_ports(
+        &self,
+        agent: &Client,
+        before: &SettingLists,
+        added: &[PortRange],
+    ) -> anyhow::Result<()> {
         if added.is_empty() {
             return Ok(());
         }
 
-        let before = agent.network(&self.network).await?;
-        let mut ports = before.settings.label_ports;
-        ports.extend_from_slice(added);
+        let ports = [&before.label_ports, added].concat();
         check_label_ports(agent, &self.network, ports, self.force, consent::OTHER_PORT).await
     }
 
@@ -240,6 +247,7 @@ impl Update {
     async fn replace_lists(
         &self,
         agent: &Client,
+        before: &SettingLists,
         mut update: UpdateNetwork,
     ) -> anyhow::Result<NetworkStatus> {
         if self.no_label_ports {
@@ -249,9 +257,8 @@ impl Update {
             update.docker_api = Some(None);
         }
 
-        let before = agent.network(&self.network).await?;
         let after = agent.update_network(&self.network, &update).await?;
-        warn_of_removed(&before.settings, &after, &update);
+        warn_of_removed(before, &after, &update);
         Ok(after)
     }
 }

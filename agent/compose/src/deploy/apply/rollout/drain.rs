@@ -96,8 +96,9 @@ pub(crate) async fn undo_all(agent: &dyn Agent, session: &mut Session<'_>) {
 async fn await_undo(agent: &dyn Agent, undone: &BTreeSet<EndpointId>) {
     let deadline = Instant::now() + UNDO_TIMEOUT;
     while Instant::now() < deadline {
-        let endpoints = agent.endpoints().await.unwrap_or_default();
-        if !endpoints.iter().any(|endpoint| endpoint.draining && undone.contains(&endpoint.id)) {
+        if let Ok(endpoints) = agent.endpoints().await
+            && !endpoints.iter().any(|endpoint| endpoint.draining && undone.contains(&endpoint.id))
+        {
             return;
         }
         time::sleep(UNDO_POLL_INTERVAL).await;

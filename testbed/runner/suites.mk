@@ -23,7 +23,7 @@ PREVIOUS_RELEASE ?= b1ef0b82
 WITH_PREVIOUS = set -a && WEFT_PREVIOUS=$$(testbed/programs/build-release $(PREVIOUS_RELEASE)) &&
 
 LAB = testbed/src/*
-TUTORIAL = docs/getting-started.md
+COMPOSE_TUTORIAL = docs/guides/compose.md
 # The sources of the lab and of the given folders of testbed/tests.
 tests = $(LAB) $(1:%=testbed/tests/%/*)
 
@@ -50,9 +50,9 @@ test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Ca
 	WEFT_PROGRAMS=$(PROGRAMS) $(SUITE) 'ignored($@)' $(IN_PARALLEL)
 
 RELEASE_SUITES += test-tutorial
-test-tutorial.reads = $(call tests,services) $(TUTORIAL) docs/guides/ingress.md docs/guides/backup-and-recovery.md \
+test-tutorial.reads = $(call tests,services) docs/getting-started.md $(COMPOSE_TUTORIAL) docs/guides/ingress.md docs/guides/hosts.md \
 	docs/*/monitoring.md
-test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and recovery guides as printed, on hosts with systemd, SSH and Docker
+test-tutorial: recipe-deps lab-build ## Run both tutorials and the monitoring and recovery guides as printed, on hosts with systemd, SSH and Docker
 	@deploy/deps.sh packages
 	testbed/programs/systemd-tree target/systemd
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd \
@@ -86,7 +86,7 @@ dist.builds-commit = yes
 # Its recipe is in the Makefile.
 
 RELEASE_SUITES += test-install
-test-install.reads = $(call tests,operator) deploy/build-static.sh README.md CHANGELOG.md $(TUTORIAL) docs/guides/installation.md
+test-install.reads = $(call tests,operator) deploy/build-static.sh CHANGELOG.md $(COMPOSE_TUTORIAL) docs/guides/installation.md
 test-install.builds-commit = yes
 test-install: deps engine-deps lab-build ## Test the release packages of the last commit on fresh systemd hosts
 	@deploy/deps.sh packages cross
@@ -124,8 +124,8 @@ test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, 
 	$(SUITE) 'ignored($@) | binary(operator) & test(firewalls::)'
 
 NIGHTLY_SUITES += test-profiles
-test-profiles.reads = $(call tests,services) testbed/platforms/* $(TUTORIAL) docs/guides/ingress.md
-test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble Ubuntu and RHEL servers
+test-profiles.reads = $(call tests,services) testbed/platforms/* $(COMPOSE_TUTORIAL) docs/guides/ingress.md
+test-profiles: recipe-deps lab-build ## Run the Compose tutorial on hosts that resemble Ubuntu and RHEL servers
 	@deploy/deps.sh profiles
 	testbed/platforms/profile-tree target/platforms ubuntu-like
 	testbed/platforms/profile-tree target/platforms rhel-like
@@ -212,7 +212,7 @@ test-benchmarks: deps engine-deps web-deps name-deps bench-deps current-programs
 	WEFT_PROGRAMS=$(PROGRAMS) testbed/bench/start-benchmarks target/release
 
 NIGHTLY_SUITES += test-cargo-install
-test-cargo-install.reads = $(call tests,operator) README.md $(TUTORIAL) docs/guides/installation.md
+test-cargo-install.reads = $(call tests,operator) $(COMPOSE_TUTORIAL) docs/guides/installation.md
 test-cargo-install.builds-commit = yes
 # Succeeds if `cargo install` has built the last commit.
 IS_INSTALLED = target/installed/bin/weft version 2>/dev/null | grep -F "($$(git rev-parse HEAD | cut -c 1-7)"

@@ -1,6 +1,6 @@
 //! Extracts the code blocks from Markdown pages, so that tests can run the documented commands.
 
-use std::{fs, path::Path};
+use std::{fs, ops::Range, path::Path};
 
 use anyhow::{Context as _, bail, ensure};
 
@@ -71,6 +71,21 @@ impl Block {
         Ok(blocks)
     }
 
+    /// Returns the code blocks of the section with the title `heading`, including its subsections.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`read`](Self::read), or if the page has no such section.
+    pub fn read_section(page: &Path, heading: &str) -> anyhow::Result<Vec<Self>> {
+        let text = fs::read_to_string(page).with_context(|| page.display().to_string())?;
+        let lines = section_lines(&text, heading)
+            .with_context(|| format!("{} has no section `{heading}`", page.display()))?;
+
+        let mut blocks = Self::read(page)?;
+        blocks.retain(|block| lines.contains(&block.line));
+        Ok(blocks)
+    }
+
     /// Returns each command with the host index from its prompt (`h2# `). The default is host 1.
     pub fn commands(&self) -> Vec<(u8, String)> {
         let text = self.text.replace("\\\n", " ");
@@ -100,6 +115,31 @@ impl Block {
         }
         Ok(())
     }
+}
+
+/// Returns the line numbers from `heading` to the next heading of the same or a higher level.
+fn section_lines(text: &str, heading: &str) -> Option<Range<usize>> {
+    let mut headings = Vec::new();
+    let mut is_code = false;
+    for (line, number) in text.lines().zip(1..) {
+        is_code ^= line.starts_with("```");
+        let title = line.trim_start_matches('#');
+        if !is_code && title != line {
+            headings.push(Heading { number, level: line.len() - title.len(), title: title.trim() });
+        }
+    }
+
+    let mut rest = headings.iter();
+    let start = rest.find(|candidate| candidate.title == heading)?;
+    let end = rest.find(|next| next.level <= start.level);
+    Some(start.number..end.map_or(usize::MAX, |next| next.number))
+}
+
+struct Heading<'a> {
+    /// The line number, counted from 1.
+    number: usize,
+    level: usize,
+    title: &'a str,
 }
 
 impl Note {

@@ -41,6 +41,8 @@ pub(super) const NGINX: Image = Image {
         "STOPSIGNAL SIGQUIT",
     ],
 };
+pub(super) const ALPINE: Image =
+    Image { tag: "alpine", program: "busybox", instructions: &[r#"CMD ["sh"]"#] };
 pub(super) const MINIFLUX: Image = Image {
     tag: "miniflux/miniflux:2.3.4",
     program: "miniflux",
@@ -54,7 +56,11 @@ pub(super) const POSTGRES: Image = Image {
 pub(super) const PROMETHEUS: Image = Image {
     tag: "prom/prometheus:v3.5.0",
     program: "prometheus",
-    instructions: &[r#"ENTRYPOINT ["prometheus"]"#, "USER 65534"],
+    instructions: &[
+        r#"ENTRYPOINT ["prometheus"]"#,
+        r#"CMD ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]"#,
+        "USER 65534",
+    ],
 };
 pub(super) const NODE_EXPORTER: Image = Image {
     tag: "prom/node-exporter:v1.9.1",

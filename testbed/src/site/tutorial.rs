@@ -1,4 +1,4 @@
-//! Prepares the tutorial's hosts: complete systems with systemd, SSH, Docker and Compose.
+//! Prepares the tutorials' hosts: complete systems with systemd, SSH, Docker and Compose.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,8 @@ use crate::{Family, Host, Lab, Machine, Ran, current_program, eventually, pace};
 
 /// The machine outside the cluster, which runs the CA and the clients.
 const OUTSIDE: u8 = 5;
-const ON_EVERY_HOST: [Image; 3] = [images::TRAEFIK, images::MINIFLUX, images::NODE_EXPORTER];
+const ON_EVERY_HOST: [Image; 5] =
+    [images::ALPINE, images::NGINX, images::TRAEFIK, images::MINIFLUX, images::NODE_EXPORTER];
 /// The images that only the first host and its replacement run.
 const ON_FIRST_HOST: [Image; 3] = [images::POSTGRES, images::PROMETHEUS, images::GRAFANA];
 

@@ -15,7 +15,7 @@ use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 
 /// Time for which a failing command is retried, because a change may not have reached its host yet.
 const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
-/// The notes for older releases. Released binaries print this path, so it must not change.
+/// A stub that points to the changelog. Released binaries print this path, so it must not change.
 const OLD_RELEASES: &str = "docs/guides/upgrades-before-0.3.0.md";
 
 #[test]
@@ -66,8 +66,8 @@ fn relative_links_resolve() -> anyhow::Result<()> {
 }
 
 #[test]
-fn tutorial_spreads_a_project_within_eight_commands() -> anyhow::Result<()> {
-    let blocks = Block::read(&root()?.join("docs/getting-started.md"))?;
+fn compose_tutorial_spreads_a_project_within_eight_commands() -> anyhow::Result<()> {
+    let blocks = Block::read(&root()?.join("docs/guides/compose.md"))?;
     let scripts = blocks.iter().filter(|it| it.language == "sh");
     let commands: Vec<_> = scripts.flat_map(Block::commands).take(8).collect();
     let mut rest = commands.iter();

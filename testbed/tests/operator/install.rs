@@ -46,9 +46,9 @@ fn open_ssh(machines: &[Machine]) -> anyhow::Result<()> {
 #[test]
 #[ignore = "needs release packages and a systemd image: run `make test-install`"]
 fn package_runs_the_tutorials_first_steps() -> anyhow::Result<()> {
-    let readme = Block::read(&root().join("README.md"))?;
-    let install = readme.iter().flat_map(Block::commands).find(|(_, it)| it.contains("install.sh"));
-    let (_, install) = install.context("the README does not use install.sh")?;
+    let guide = Block::read(&root().join("docs/guides/installation.md"))?;
+    let install = guide.iter().flat_map(Block::commands).find(|(_, it)| it.contains("install.sh"));
+    let (_, install) = install.context("the guide does not use install.sh")?;
     first_steps(&path("WEFT_PACKAGES")?, &install)
 }
 
@@ -59,14 +59,15 @@ fn cargo_install_runs_the_tutorials_first_steps() -> anyhow::Result<()> {
 }
 
 /// Installs weft from the files in `given` on the first of three hosts, none of which has a
-/// checkout, and follows the tutorial.
+/// checkout, and follows the Compose tutorial.
 fn first_steps(given: &Path, install: &str) -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let machines = machines_with(&lab, given)?;
     open_ssh(&machines)?;
     machines[0].sh(install)?;
     // These machines have no Docker, so skip the steps that start or check containers.
-    let tutorial = Block::read(&root().join("docs/getting-started.md"))?;
+    let page = root().join("docs/guides/compose.md");
+    let tutorial = Block::read_section(&page, "Tutorial: run a project on three servers")?;
     let steps = tutorial.iter().filter(|block| {
         block.language == "sh"
             && !["compose", "curl", "weft status"].iter().any(|it| block.text.contains(it))

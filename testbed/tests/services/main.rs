@@ -5,6 +5,7 @@ mod conflicts;
 mod docker_api;
 mod drain;
 mod examples;
+mod getting_started;
 mod health;
 mod ingress;
 mod labels;

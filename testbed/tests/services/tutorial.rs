@@ -1,19 +1,20 @@
-//! Runs the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker, and
-//! with real Traefik, Miniflux, PostgreSQL, Prometheus and node-exporter.
+//! Runs the Compose tutorial and the recovery steps as printed, on hosts with systemd, SSH and Docker,
+//! and with real Traefik, Miniflux, PostgreSQL, Prometheus and node-exporter.
 
 use std::{fs, path::Path, time::Duration};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use weft_testbed::{Block, Link, Note, Oversize, Tutorial, eventually, pace};
 
 use super::prometheus::Prometheus;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
-const TUTORIAL: &str = "getting-started.md";
+const TUTORIAL: &str = "Tutorial: run a project on three servers";
 pub(super) const MONITORING: &str = "guides/monitoring.md";
 const CATEGORIES: &str = "-u admin:admin-secret https://news.example.com/v1/categories";
-/// The commands that a reader repeats while containers start.
-const REPEATED: [&str; 4] = ["pg_isready", "promtool", "curl ", "weft service ls"];
+/// The commands that a reader repeats while containers start or stop.
+const REPEATED: [&str; 5] =
+    ["pg_isready", "promtool", "curl ", "weft service ls", "weft network rm"];
 const FIREWALLD: &str = "systemctl enable --now firewalld
     firewall-cmd --permanent --add-interface=eth0; firewall-cmd --reload; systemctl restart docker";
 
@@ -30,12 +31,11 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.power_on(1)?;
     is_working(&site, [1, 2, 3])?;
 
-    let guide = page("guides/backup-and-recovery.md")?;
-    let [backup, dump, remove, add, place, check, restore, remove_first, start, rejoin] =
-        &guide[..]
-    else {
-        anyhow::bail!("the recovery guide has other blocks: {guide:#?}")
-    };
+    let [backup, dump] = &recovery_steps("Back up the cluster")?;
+    let [remove, add, place, check] = &recovery_steps("Replace a lost host")?;
+    let [rejoin] = &recovery_steps("Rejoin a host")?;
+    let [restore, remove_first, start] = &recovery_steps("Replace the host with the CA key")?;
+
     follow(&site, backup)?;
     follow(&site, dump)?;
 
@@ -86,6 +86,12 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.sh(4, "weft status --all --wait 2m")?;
     site.finish();
     Ok(())
+}
+
+/// Returns the blocks of a section of the guide to hosts, which must have exactly `N`.
+fn recovery_steps<const N: usize>(heading: &str) -> anyhow::Result<[Block; N]> {
+    let blocks = Block::read_section("../docs/guides/hosts.md".as_ref(), heading)?;
+    blocks.try_into().map_err(|blocks| anyhow!("`{heading}` has other blocks: {blocks:#?}"))
 }
 
 /// Boots h1 to h3, with weft's binary in /root/weft.
@@ -145,7 +151,7 @@ pub(super) fn steps() -> anyhow::Result<Vec<Block>> {
     };
     let section = position("network update newsnet")?..=position("weft service ls")?;
 
-    let mut steps = page(TUTORIAL)?;
+    let mut steps = Block::read_section("../docs/guides/compose.md".as_ref(), TUTORIAL)?;
     let policies = steps.iter().position(|block| block.text.contains("weft policy"));
     let remaining = steps.split_off(policies.context("the tutorial adds no policies")?);
 

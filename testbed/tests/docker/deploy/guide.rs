@@ -1,4 +1,6 @@
 //! Runs `docs/guides/compose.md` as printed, on a terminal, with Miniflux and PostgreSQL.
+//!
+//! `services/tutorial.rs` runs the tutorial at the start of that page.
 
 use std::path::Path;
 
@@ -40,8 +42,7 @@ const RUNNING: [[&str; 3]; 7] = [
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn guide_keeps_the_database() -> anyhow::Result<()> {
-    let blocks =
-        Block::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/compose.md"))?;
+    let blocks = blocks_after_tutorial()?;
     let of = |language| blocks.iter().filter(move |block| block.language == language);
     ensure!(of("sh").count() == RUNNING.len(), "the guide has other blocks");
 
@@ -69,6 +70,12 @@ fn guide_keeps_the_database() -> anyhow::Result<()> {
     site.sh(1, "weft status --all --wait 90s")?;
     site.lab.finish();
     Ok(())
+}
+
+fn blocks_after_tutorial() -> anyhow::Result<Vec<Block>> {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/compose.md");
+    let tutorial = Block::read_section(&page, "Tutorial: run a project on three servers")?;
+    Ok(Block::read(&page)?.split_off(tutorial.len()))
 }
 
 fn run(site: &Site, block: &Block) -> anyhow::Result<()> {

@@ -25,7 +25,7 @@ fn guide_upgrades_and_rolls_back() -> anyhow::Result<()> {
     let binaries = ["old", "weft", "weft", "old"];
     ensure!(blocks.len() == binaries.len(), "the guide has other steps: {blocks:#?}");
     for (block, binary) in blocks.iter().zip(binaries) {
-        let script = block.text.replace("0.8.0", &version);
+        let script = block.text.replace("0.9.0", &version);
         let printed = one.sh(&format!("exec 2>&1\n{script}"))?;
         block.check_output(&printed)?;
         for machine in &machines {

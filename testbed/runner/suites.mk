@@ -51,7 +51,7 @@ test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Ca
 
 RELEASE_SUITES += test-tutorial
 test-tutorial.reads = $(call tests,services) docs/getting-started.md $(COMPOSE_TUTORIAL) docs/guides/ingress.md docs/guides/hosts.md \
-	docs/*/monitoring.md
+	docs/guides/monitoring.md
 test-tutorial: recipe-deps lab-build ## Run both tutorials and the monitoring and recovery guides as printed, on hosts with systemd, SSH and Docker
 	@deploy/deps.sh packages
 	testbed/programs/systemd-tree target/systemd
@@ -124,7 +124,7 @@ test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, 
 	$(SUITE) 'ignored($@) | binary(operator) & test(firewalls::)'
 
 NIGHTLY_SUITES += test-profiles
-test-profiles.reads = $(call tests,services) testbed/platforms/* $(COMPOSE_TUTORIAL) docs/guides/ingress.md
+test-profiles.reads = $(call tests,services) testbed/platforms/* $(COMPOSE_TUTORIAL) docs/guides/ingress.md docs/guides/monitoring.md
 test-profiles: recipe-deps lab-build ## Run the Compose tutorial on hosts that resemble Ubuntu and RHEL servers
 	@deploy/deps.sh profiles
 	testbed/platforms/profile-tree target/platforms ubuntu-like

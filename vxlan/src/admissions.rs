@@ -22,7 +22,12 @@ use self::ledger::{Ledger, Permissions};
 use crate::{
     OverlayNetwork,
     rules::admitted,
-    sys::{namespace::Namespace, netlink::Netlink, nft::Nft, reconcile::KernelError},
+    sys::{
+        namespace::Namespace,
+        netlink::{InHost, Netlink},
+        nft::Nft,
+        reconcile::KernelError,
+    },
 };
 
 /// The admissions of every network that has domain policies. Clones share the same entries.
@@ -62,7 +67,7 @@ pub(crate) struct Admissions {
 #[derive(Debug)]
 struct Writer {
     nft: Nft,
-    host: Netlink,
+    host: Netlink<InHost>,
     is_adopted: bool,
     /// The count of other programs' nftables transactions when the maps last matched the ledger.
     /// While that count stays the same, the maps need not be read again.
@@ -73,7 +78,7 @@ impl Admissions {
     /// Opens the sockets. `nft` is the connection of the network's task.
     pub(crate) fn open(nft: &Nft, host: &Namespace) -> Result<Self, KernelError> {
         let nft = nft.sibling()?;
-        let host = Netlink::open(host)?;
+        let host = Netlink::in_host(host)?;
         let port = nft.socket.port();
         let writer = Writer { nft, host, is_adopted: false, matched: None };
         Ok(Self { ledger: Mutex::default(), writer: Arc::new(writer.into()), port })

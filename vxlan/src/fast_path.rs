@@ -60,7 +60,7 @@ use crate::{
     services::tcp_backends,
     sys::{
         namespace::Namespace,
-        netlink::{Netlink, NetlinkError, ignore_existing},
+        netlink::{AnyNetlink, InHost, InNetwork, Netlink, NetlinkError, ignore_existing},
         nft::{NetfilterError, Nft},
     },
     tables::scope::Part,
@@ -106,8 +106,8 @@ enum MappedServices {
 /// The sockets and namespace of a network.
 pub(crate) struct Kernel<'a> {
     pub(crate) namespace: &'a Namespace,
-    pub(crate) inside: &'a mut Netlink,
-    pub(crate) host: &'a mut Netlink,
+    pub(crate) inside: &'a mut Netlink<InNetwork>,
+    pub(crate) host: &'a mut Netlink<InHost>,
     pub(crate) nft: &'a mut Nft,
     /// The names of weft's nftables tables. A rule in any other table turns the fast path off,
     /// because the fast path's packets would bypass that rule.
@@ -253,7 +253,7 @@ impl FastPath {
     }
 
     /// Detaches the programs from a namespace that is being deleted, and frees its part of their maps.
-    pub(crate) fn release(&mut self, inside: &mut Netlink) {
+    pub(crate) fn release(&mut self, inside: &mut Netlink<InNetwork>) {
         let Some(tables) = self.tables.take() else { return };
         let release = || {
             delete_transit(inside)?;
@@ -329,7 +329,7 @@ impl FastPath {
     }
 
     /// Fails if the fast path is disabled on this host, and then also deletes the transit link.
-    fn check_enabled(&self, inside: &mut Netlink) -> Result<(), Failure> {
+    fn check_enabled(&self, inside: &mut Netlink<InNetwork>) -> Result<(), Failure> {
         if self.shared.is_enabled {
             return Ok(());
         }
@@ -343,7 +343,7 @@ impl FastPath {
         Err(Failure::Disabled)
     }
 
-    fn turn_off(&mut self, inside: &mut Netlink) -> Result<(), Failure> {
+    fn turn_off(&mut self, inside: &mut Netlink<InNetwork>) -> Result<(), Failure> {
         // Turn off forwarding in the settings too, because the transit link's filter stays
         // attached.
         let written = self.tables.as_mut().map(|tables| {
@@ -396,7 +396,7 @@ impl Drop for FastPath {
 
 /// Loads the programs if no other network has, and allocates the network's part of their maps. The
 /// traffic counters carry over from the previous agent's program, if that is still attached.
-fn new_tables(shared: &SharedPrograms, inside: &mut Netlink) -> Result<Tables, Failure> {
+fn new_tables(shared: &SharedPrograms, inside: &mut Netlink<InNetwork>) -> Result<Tables, Failure> {
     let predecessor = inside.filter(INGRESS)?.map(|filter| (filter.program, filter.network));
     let loaded =
         shared.load().map_err(|LoadError { source, log }| Failure::Load { source, log })?;
@@ -428,7 +428,7 @@ fn check_foreign_rules(
 /// was `attached` before, because the kernel deletes a block and its filters together with the
 /// block's last link.
 fn add_blocks(
-    inside: &mut Netlink,
+    inside: &mut Netlink<InNetwork>,
     attached: &mut BTreeSet<u32>,
     wanted: BTreeSet<u32>,
 ) -> Result<bool, NetlinkError> {
@@ -447,7 +447,7 @@ fn add_blocks(
 }
 
 /// Installs the network's programs in the shared filter blocks.
-fn install_in_blocks(tables: &Tables, inside: &mut Netlink) -> Result<(), NetlinkError> {
+fn install_in_blocks(tables: &Tables, inside: &mut Netlink<InNetwork>) -> Result<(), NetlinkError> {
     let programs = &tables.loaded;
     inside.set_filter(Hook::Block(Block::Egress), &programs.learn, tables.number)?;
     inside.set_filter(INGRESS, &programs.forward, tables.number)
@@ -461,8 +461,8 @@ fn install_in_blocks(tables: &Tables, inside: &mut Netlink) -> Result<(), Netlin
 fn install_on_transit(
     tables: &Tables,
     links: Links,
-    host: &mut Netlink,
-    inside: &mut Netlink,
+    host: &mut Netlink<InHost>,
+    inside: &mut Netlink<InNetwork>,
 ) -> Result<(), NetlinkError> {
     let Some(transit) = links.transit else { return Ok(()) };
     let programs = &tables.loaded;
@@ -472,7 +472,7 @@ fn install_on_transit(
 
 /// Installs `program` on a link that does not use the shared blocks.
 fn set_ingress_filter(
-    netlink: &mut Netlink,
+    netlink: &mut AnyNetlink,
     link: u32,
     program: &bpf::Program,
     network: u16,
@@ -483,7 +483,7 @@ fn set_ingress_filter(
     netlink.set_filter(Hook::Ingress(link), program, network)
 }
 
-fn detach(inside: &mut Netlink) -> Result<(), NetlinkError> {
+fn detach(inside: &mut Netlink<InNetwork>) -> Result<(), NetlinkError> {
     inside.remove_filter(INGRESS)?;
     inside.remove_filter(Hook::Block(Block::Egress))
 }
@@ -506,7 +506,8 @@ mod tests {
         let shared = SharedPrograms::new(true);
         let loaded = shared.load().unwrap();
         let namespace = &Namespace::temporary().unwrap();
-        let [inside, host] = &mut [(); 2].map(|()| Netlink::open(namespace).unwrap());
+        let inside = &mut Netlink::in_network(namespace).unwrap();
+        let host = &mut Netlink::in_host(namespace).unwrap();
         let nft = &mut Nft::open(namespace).unwrap();
         let open = || FastPath::new([1; 16].into(), shared.clone());
         let has_backend = |last: u8| {
@@ -540,7 +541,8 @@ mod tests {
         shared.object = object.leak();
         let mut fast_path = FastPath::new([1; 16].into(), shared);
         let namespace = &Namespace::temporary().unwrap();
-        let [inside, host] = &mut [(); 2].map(|()| Netlink::open(namespace).unwrap());
+        let inside = &mut Netlink::in_network(namespace).unwrap();
+        let host = &mut Netlink::in_host(namespace).unwrap();
         let nft = &mut Nft::open(namespace).unwrap();
 
         let file = tempfile::NamedTempFile::new().unwrap();

@@ -109,7 +109,7 @@ impl Preflight {
 
         let routing = AliasRouting::default().reconcile(
             &mut Nft::open(host)?,
-            &mut Netlink::open(host)?,
+            &mut Netlink::in_host(host)?,
             &sample::host(),
             false,
         );

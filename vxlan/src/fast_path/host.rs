@@ -17,7 +17,7 @@ use super::{
 };
 use crate::sys::{
     link::Link,
-    netlink::{Netlink, NetlinkError},
+    netlink::{InHost, Netlink, NetlinkError},
 };
 
 /// A handle to the eBPF programs that all networks share. They are loaded on first use, and
@@ -123,7 +123,7 @@ impl SharedPrograms {
     /// stack again. Must run in the namespace of `netlink`.
     pub(crate) fn attach(
         &mut self,
-        netlink: &mut Netlink,
+        netlink: &mut Netlink<InHost>,
         names: &BTreeSet<String>,
     ) -> Result<(), UnderlayError> {
         let mut ethernet_links = Vec::new();
@@ -159,7 +159,11 @@ impl SharedPrograms {
     }
 
     /// Removes weft's tc filters from an interface that has a qdisc.
-    fn remove_filters(&self, netlink: &mut Netlink, index: u32) -> Result<(), NetlinkError> {
+    fn remove_filters(
+        &self,
+        netlink: &mut Netlink<InHost>,
+        index: u32,
+    ) -> Result<(), NetlinkError> {
         if has_filter(netlink, Hook::Ingress(index), "weft_received")? {
             netlink.remove_filter(Hook::Ingress(index))?;
         }
@@ -184,7 +188,7 @@ impl SharedPrograms {
 /// Uses tcx where possible, because creating a `clsact` qdisc would stop the operator from adding
 /// an `ingress` qdisc.
 fn attach_to(
-    netlink: &mut Netlink,
+    netlink: &mut Netlink<InHost>,
     tcx: &mut Attachments,
     loaded: &Loaded,
     Link { index, name, .. }: &Link,
@@ -227,7 +231,7 @@ fn attach_to(
 
 /// Installs `program` as a tc filter. Fails if another program's filter has weft's priority.
 fn attach_filter(
-    netlink: &mut Netlink,
+    netlink: &mut Netlink<InHost>,
     hook: Hook,
     program: &Program,
     ifname: &str,
@@ -249,6 +253,6 @@ fn attach_last(tcx: &mut Attachments, hook: Tcx, program: &Program) -> io::Resul
 
 /// Returns whether the program `name` is a filter on `hook`. The name matters because an `ingress`
 /// qdisc also lists its filters when asked for the egress side.
-fn has_filter(netlink: &mut Netlink, hook: Hook, name: &str) -> Result<bool, NetlinkError> {
+fn has_filter(netlink: &mut Netlink<InHost>, hook: Hook, name: &str) -> Result<bool, NetlinkError> {
     Ok(netlink.filter(hook)?.is_some_and(|filter| filter.name.as_deref() == Some(name)))
 }

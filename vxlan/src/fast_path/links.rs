@@ -14,7 +14,7 @@ use crate::{
     sys::{
         link,
         namespace::Namespace,
-        netlink::{Netlink, NetlinkError},
+        netlink::{AnyNetlink, InHost, InNetwork, Netlink, NetlinkError},
     },
     tables::{
         uplink::{TRANSIT_PREFIX, UPLINK},
@@ -66,8 +66,8 @@ impl Links {
     pub(super) fn ensure(
         network: &OverlayNetwork,
         namespace: &Namespace,
-        inside: &mut Netlink,
-        host: &mut Netlink,
+        inside: &mut Netlink<InNetwork>,
+        host: &mut Netlink<InHost>,
     ) -> Result<Self, NetlinkError> {
         let trunk = match device(network.transport) {
             Some(name) => inside.find_link(name)?.map(|link| link.index),
@@ -105,8 +105,8 @@ impl Transit {
     fn ensure(
         network: NetworkId,
         namespace: &Namespace,
-        inside: &mut Netlink,
-        host: &mut Netlink,
+        inside: &mut Netlink<InNetwork>,
+        host: &mut Netlink<InHost>,
     ) -> Result<Self, NetlinkError> {
         let name = host_name(network);
         if inside.find_link(TRANSIT)?.is_none() {
@@ -118,7 +118,7 @@ impl Transit {
             host.create_link(link::veth(&name, peer))?;
         }
 
-        let bring_up = |netlink: &mut Netlink, name: &str| {
+        let bring_up = |netlink: &mut AnyNetlink, name: &str| {
             let link = netlink.link(name)?;
             if !link.up {
                 netlink.change_link(name, link::no_address_generation().into_iter().collect())?;
@@ -131,7 +131,7 @@ impl Transit {
 }
 
 /// Deletes the transit pair of the network that `inside` belongs to, if it has one.
-pub(crate) fn delete_transit(inside: &mut Netlink) -> Result<(), NetlinkError> {
+pub(crate) fn delete_transit(inside: &mut Netlink<InNetwork>) -> Result<(), NetlinkError> {
     inside.delete_link(TRANSIT)
 }
 

@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use weft_model::CollectTree as _;
 
 use super::bpf::Program;
-use crate::sys::netlink::{Netlink, NetlinkError, ignore_missing};
+use crate::sys::netlink::{AnyNetlink, NetlinkError, ignore_missing};
 
 /// A shared tc filter block. The discriminant is the block index.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +84,7 @@ impl Hook {
     }
 }
 
-impl Netlink {
+impl AnyNetlink {
     /// Returns the qdiscs with ingress filters, by the index of their link.
     pub(super) fn ingress_qdiscs(&mut self) -> Result<BTreeMap<u32, Qdisc>, NetlinkError> {
         let qdiscs = self.qdiscs()?.into_iter().filter_map(|qdisc| {

@@ -24,7 +24,7 @@ use crate::{
     HostRules, Table,
     sys::{
         link::family,
-        netlink::{Netlink, NetlinkError},
+        netlink::{InHost, Netlink, NetlinkError},
         nft::{self, Elements, KernelRules, Nft, RulesCache},
         reconcile::{KernelError, KernelTable, Pass, reconcile},
         route::towards,
@@ -56,7 +56,7 @@ impl AliasRouting {
     pub(crate) fn reconcile(
         &mut self,
         nft: &mut Nft,
-        netlink: &mut Netlink,
+        netlink: &mut Netlink<InHost>,
         host: &HostRules,
         is_mark_defeated: bool,
     ) -> Pass {
@@ -82,7 +82,7 @@ impl AliasRouting {
     }
 
     /// Returns whether the host has gained or lost its own route to the range since the last pass.
-    pub(crate) fn poll(&self, netlink: &mut Netlink) -> bool {
+    pub(crate) fn poll(&self, netlink: &mut Netlink<InHost>) -> bool {
         self.probe(netlink).0 != self.is_shared
     }
 
@@ -92,7 +92,7 @@ impl AliasRouting {
     /// The kernel routes the host's own replies before they are marked, and drops them if it finds
     /// no route. The range can therefore be shared only if unmarked packets have a route to every
     /// part of it, such as the default route.
-    fn probe(&self, netlink: &mut Netlink) -> (bool, Option<IpNet>) {
+    fn probe(&self, netlink: &mut Netlink<InHost>) -> (bool, Option<IpNet>) {
         if !self.may_share {
             return (false, None);
         }
@@ -124,7 +124,7 @@ impl AliasRouting {
 }
 
 /// Returns the table that has the route for unmarked packets to `to`.
-fn table_towards(netlink: &mut Netlink, to: IpNet) -> Result<Option<u32>, NetlinkError> {
+fn table_towards(netlink: &mut Netlink<InHost>, to: IpNet) -> Result<Option<u32>, NetlinkError> {
     let mut request = towards(RouteMessage::default(), to, None);
     request.header.flags = RouteFlags::LookupTable;
     Ok(netlink.look_up(request)?.map(|route| route.table))
@@ -197,7 +197,7 @@ fn priority_before(foreign: &BTreeSet<Rule>) -> Option<u32> {
 }
 
 /// The [`KernelTable`] for the host's routing rules.
-struct KernelRouting<'a>(&'a mut Netlink);
+struct KernelRouting<'a>(&'a mut Netlink<InHost>);
 
 impl KernelTable for KernelRouting<'_> {
     const TABLE: Table = Table::Rules;

@@ -24,7 +24,7 @@ use crate::{
     Desired, Table,
     sys::{
         ipv6::has_ipv6,
-        netlink::Netlink,
+        netlink::{InHost, Netlink},
         reconcile::{KernelError, KernelTable, Pass, reconcile},
         route::{Route, towards},
         rule::Rule,
@@ -48,7 +48,7 @@ pub(crate) struct ContainerRoutes {
 }
 
 impl ContainerRoutes {
-    pub(crate) fn reconcile(&mut self, netlink: &mut Netlink, desired: &Desired) -> Pass {
+    pub(crate) fn reconcile(&mut self, netlink: &mut Netlink<InHost>, desired: &Desired) -> Pass {
         self.subnets = subnets(desired);
         if self.is_idle && self.subnets.is_empty() {
             return Pass::default();
@@ -68,7 +68,7 @@ impl ContainerRoutes {
     }
 
     /// Returns whether a change of the host's routes needs a pass.
-    pub(crate) fn poll(&self, netlink: &mut Netlink) -> bool {
+    pub(crate) fn poll(&self, netlink: &mut Netlink<InHost>) -> bool {
         !self.is_idle
             && KernelRoutes(netlink).read().is_ok_and(|routing| !self.plan(&routing).is_empty())
     }
@@ -215,7 +215,7 @@ enum RouteOp {
     Remove(IpNet),
 }
 
-struct KernelRoutes<'a>(&'a mut Netlink);
+struct KernelRoutes<'a>(&'a mut Netlink<InHost>);
 
 impl KernelTable for KernelRoutes<'_> {
     const TABLE: Table = Table::Rules;

@@ -14,7 +14,7 @@ use crate::{
     KernelError, Namespace, NetlinkError,
     rules::connection_limit::LIMITED,
     sys::{
-        netlink::Netlink,
+        netlink::{AnyNetlink, Netlink},
         nft::{self, Nft},
     },
     tables::bridge::BRIDGE,
@@ -117,7 +117,7 @@ pub fn neighbour_table(family: Family) -> Result<Option<NeighbourTable>, Netlink
         Family::V4 => AddressFamily::Inet,
         Family::V6 => AddressFamily::Inet6,
     };
-    let messages = Netlink::here()?.dump(&RouteNetlinkMessage::GetNeighbourTable(request))?;
+    let messages = AnyNetlink::here()?.dump(&RouteNetlinkMessage::GetNeighbourTable(request))?;
     // The first message describes the table, and the others describe interfaces.
     let Some(RouteNetlinkMessage::NewNeighbourTable(message)) = messages.first() else {
         return Ok(None);
@@ -172,7 +172,7 @@ pub fn limited_sources(network: &Namespace) -> Result<Vec<IpAddr>, KernelError> 
 ///
 /// Fails if the links cannot be listed.
 pub fn bridge_ports(network: &Namespace) -> Result<Option<Usage>, NetlinkError> {
-    let links = Netlink::open(network)?.links()?;
+    let links = Netlink::in_network(network)?.links()?;
     Ok(links.get(BRIDGE).map(|bridge| {
         let ports = links.values().filter(|link| link.controller == Some(bridge.index));
         Usage { used: ports.count() as u64, limit: MAX_BRIDGE_PORTS }

@@ -307,7 +307,7 @@ impl ProbeTask {
         // Skip a network that cannot be read. It has no traffic, or another finding reports it.
         let used = move |network| {
             let namespace = directory.open(&namespace_name(network)).ok()?;
-            used_vteps(&mut Netlink::open(&namespace).ok()?, ACTIVE_WINDOW).ok()
+            used_vteps(&mut Netlink::in_network(&namespace).ok()?, ACTIVE_WINDOW).ok()
         };
         let vteps =
             spawn_blocking(move || plain.into_iter().filter_map(used).flatten().collect_tree());

@@ -219,7 +219,7 @@ impl PublishedPorts {
             return Ok(());
         }
 
-        let host_addresses = Netlink::open(&self.namespace)?.all_addresses()?;
+        let host_addresses = Netlink::in_host(&self.namespace)?.all_addresses()?;
         let host_addresses: BTreeSet<_> =
             host_addresses.iter().map(|(_, prefix)| prefix.ip).collect_tree();
         let is_local = |ip: IpAddr| ip.is_loopback() || host_addresses.contains(&ip);

@@ -13,7 +13,7 @@ use crate::{
     Namespace, NetlinkError,
     sys::{
         link::{Link, family},
-        netlink::Netlink,
+        netlink::{InHost, Netlink},
         route::{Route, towards},
     },
     tables::uplink::{ALIAS_TABLE, host_name},
@@ -37,7 +37,7 @@ impl RouteQuery {
     ///
     /// Fails if a netlink request fails.
     pub fn routes(host: &Namespace, queries: &[Self]) -> Result<Vec<HostRoute>, NetlinkError> {
-        let mut netlink = Netlink::open(host)?;
+        let mut netlink = Netlink::in_host(host)?;
         let links = netlink.links()?;
         let addresses = netlink.all_addresses()?;
 
@@ -122,7 +122,7 @@ impl DetourFinder<'_> {
     /// program has a rule before the main table, and the main table would select another interface.
     fn find(
         &mut self,
-        netlink: &mut Netlink,
+        netlink: &mut Netlink<InHost>,
         to: IpAddr,
         table: Option<u32>,
         link: Option<u32>,
@@ -159,7 +159,7 @@ fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
 
 /// Returns the priority of the first routing rule that another program has placed before the main
 /// table's rule, in the family of `ip`.
-fn first_rule(netlink: &mut Netlink, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
+fn first_rule(netlink: &mut Netlink<InHost>, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
     let others = netlink.rules(family(ip))?.into_iter().filter(|rule| rule.table != ALIAS_TABLE);
     Ok(others
         .map(|rule| rule.priority)

@@ -21,7 +21,7 @@ use crate::{
     sys::{
         link::{Link, family},
         namespace::Namespace,
-        netlink::{Netlink, drain, subscribe},
+        netlink::{InHost, Netlink, drain, subscribe},
         route::{EXTERNAL, Route},
     },
     tables::{
@@ -54,7 +54,7 @@ impl Underlay {
     ///
     /// Fails if no interface has the address or a netlink request fails.
     pub fn of(vtep: VtepAddr, peers: &[VtepAddr], host: &Namespace) -> Result<Self, UnderlayError> {
-        let mut netlink = Netlink::open(host)?;
+        let mut netlink = Netlink::in_host(host)?;
         let links = netlink.links()?;
         let addresses = netlink.all_addresses()?;
 
@@ -95,7 +95,7 @@ impl Underlay {
     ///
     /// Fails if a netlink request fails.
     pub fn absent(ifname: &str, subnet: IpNet, host: &Namespace) -> Result<Self, UnderlayError> {
-        let mut netlink = Netlink::open(host)?;
+        let mut netlink = Netlink::in_host(host)?;
         let links = netlink.links()?;
         Ok(Self {
             ifname: ifname.to_owned(),
@@ -160,7 +160,7 @@ const CHANGES: [u32; 6] = [
 ///
 /// Fails if the host has no such address or a netlink request fails.
 pub fn advertise_address(host: &Namespace) -> Result<VtepAddr, UnderlayError> {
-    let mut netlink = Netlink::open(host)?;
+    let mut netlink = Netlink::in_host(host)?;
     let links = netlink.links()?;
     let addresses = addresses::candidates(&mut netlink)?;
     if let Some(ip) = by_default_route(&netlink.routes()?, &addresses, |_| true) {
@@ -179,7 +179,7 @@ pub fn advertise_address(host: &Namespace) -> Result<VtepAddr, UnderlayError> {
 /// Returns the stable source address that the kernel selects for the default route, if that route
 /// has no `src`. It need not be the interface's first address, which [`advertise_address`] returns.
 pub fn route_source(host: &Namespace) -> Result<Option<IpAddr>, UnderlayError> {
-    let mut netlink = Netlink::open(host)?;
+    let mut netlink = Netlink::in_host(host)?;
     let routes = netlink.routes()?;
     let addresses = addresses::candidates(&mut netlink)?;
     let best = default_routes(&routes).first().copied();
@@ -219,7 +219,7 @@ pub fn successor(
     subnet: IpNet,
     host: &Namespace,
 ) -> Result<Option<VtepAddr>, UnderlayError> {
-    let mut netlink = Netlink::open(host)?;
+    let mut netlink = Netlink::in_host(host)?;
     let links = netlink.links()?;
     let addresses = addresses::candidates(&mut netlink)?;
     let v4 = subnet.addr().is_ipv4();
@@ -296,7 +296,7 @@ pub(crate) fn first_hops(
     host: &Namespace,
     vteps: &[VtepAddr],
 ) -> Result<BTreeMap<VtepAddr, FirstHop>, NetlinkError> {
-    let mut netlink = Netlink::open(host)?;
+    let mut netlink = Netlink::in_host(host)?;
     let links = netlink.links()?;
     let mtus: BTreeMap<u32, u32> =
         links.into_values().map(|link| (link.index, link.mtu)).collect_tree();
@@ -315,7 +315,7 @@ pub(crate) fn first_hops(
 
 /// Returns the indexes of the host's interfaces that do not connect to containers or virtual
 /// machines.
-pub(crate) fn links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError> {
+pub(crate) fn links(netlink: &mut Netlink<InHost>) -> Result<BTreeSet<u32>, NetlinkError> {
     let links = netlink.links()?;
     let addresses = netlink.all_addresses()?;
     let outer = links.values().filter(|link| !leads_to_workloads(link, &links, &addresses));
@@ -323,7 +323,9 @@ pub(crate) fn links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError
 }
 
 /// Returns the indexes of the interfaces that have an address which other hosts can reach.
-pub(crate) fn addressed_links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError> {
+pub(crate) fn addressed_links(
+    netlink: &mut Netlink<InHost>,
+) -> Result<BTreeSet<u32>, NetlinkError> {
     let addresses = netlink.all_addresses()?.into_iter();
     Ok(addresses.filter(|(_, prefix)| is_global(prefix.ip)).map(|(index, _)| index).collect_tree())
 }
@@ -381,7 +383,7 @@ impl RoutedRanges {
     ///
     /// Fails if a netlink request fails.
     pub fn read(host: &Namespace) -> Result<Self, NetlinkError> {
-        let mut netlink = Netlink::open(host)?;
+        let mut netlink = Netlink::in_host(host)?;
         let links = netlink.links()?;
         let (main, other): (Vec<_>, Vec<_>) =
             netlink.unicast_routes()?.into_iter().partition(Route::is_main);

@@ -8,7 +8,7 @@ use crate::{
     KernelError, Namespace,
     sys::{
         namespace::{self, Directory},
-        netlink::Netlink,
+        netlink::{AnyNetlink, Netlink},
     },
     tables::vtep::{VXLAN, bound_port},
 };
@@ -17,7 +17,7 @@ use crate::{
 pub fn is_own_vxlan_port(runtime_dir: &Path, port: u16) -> bool {
     let directory = Directory::new(runtime_dir.to_owned());
     let port_of = |name: &str| {
-        let mut netlink = Netlink::open(&directory.open(name).ok()?).ok()?;
+        let mut netlink = Netlink::in_network(&directory.open(name).ok()?).ok()?;
         bound_port(&netlink.link(VXLAN).ok()?)
     };
     directory.names().is_ok_and(|names| names.iter().any(|name| port_of(name) == Some(port)))
@@ -43,7 +43,7 @@ pub fn foreign_vxlan_device(runtime_dir: &Path, port: u16) -> Result<Option<Stri
             continue;
         }
 
-        let mut netlink = Netlink::open(&namespace)?;
+        let mut netlink = AnyNetlink::open(&namespace)?;
         for link in netlink.links()?.into_values() {
             if !link.vxlan.contains(&InfoVxlan::Port(port)) {
                 continue;

@@ -46,7 +46,7 @@ use crate::{
     status::StatusWriter,
     sys::{
         namespace::{Directory, Namespace},
-        netlink::Netlink,
+        netlink::{InHost, Netlink},
         nft::{self, KernelRules, Nft},
         reconcile::{KernelError, Pass, Passes, TableError, reconcile},
         sysctl::{self, KernelSettings},
@@ -322,7 +322,7 @@ pub(crate) struct HostKernel {
     pub(crate) namespace: Namespace,
     /// The directory of the networks' namespaces.
     directory: Directory,
-    netlink: Netlink,
+    netlink: Netlink<InHost>,
     pub(crate) nft: Nft,
     guard: watch::Sender<Guard>,
     status: StatusWriter,
@@ -359,7 +359,7 @@ impl HostKernel {
         programs: SharedPrograms,
     ) -> Result<Self, KernelError> {
         Ok(Self {
-            netlink: Netlink::open(&namespace)?,
+            netlink: Netlink::in_host(&namespace)?,
             nft: Nft::open(&namespace)?,
             route_changes: UnderlayChanges::follow(&namespace)?,
             published: PublishedPorts::new(namespace.clone(), claims),

@@ -45,7 +45,7 @@ use crate::{
     sys::{
         ipv6,
         namespace::{Directory, Namespace, namespace_name},
-        netlink::Netlink,
+        netlink::{AnyNetlink, InHost, InNetwork, Netlink},
         nft::{self, KernelRules, Nft, RulesOp},
         reconcile::{KernelError, KernelTable, Pass, Passes, TableError, reconcile},
         sysctl::{self, KernelSettings},
@@ -99,8 +99,8 @@ pub(crate) struct NetworkKernel {
     pub(crate) id: NetworkId,
     pub(crate) namespace: Namespace,
     host_namespace: Namespace,
-    inside: Netlink,
-    host: Netlink,
+    inside: Netlink<InNetwork>,
+    host: Netlink<InHost>,
     pub(crate) nft: Nft,
     tunnel: TunnelPort,
     rules: nft::RulesCache,
@@ -190,12 +190,12 @@ impl NetworkKernel {
         programs: SharedPrograms,
     ) -> Result<Self, KernelError> {
         ipv6::enable(&namespace)?;
-        let mut inside = Netlink::open(&namespace)?;
+        let mut inside = Netlink::in_network(&namespace)?;
         Ok(Self {
             id,
             macvlan: is_macvlan(&mut inside)?,
             inside,
-            host: Netlink::open(host)?,
+            host: Netlink::in_host(host)?,
             nft: Nft::open(&namespace)?,
             namespace,
             host_namespace: host.clone(),
@@ -719,7 +719,7 @@ impl NetworkKernel {
         self.tunnel.withdraw();
         self.fast_path.release(&mut self.inside);
 
-        let delete = |netlink: &mut Netlink, name: &str| {
+        let delete = |netlink: &mut AnyNetlink, name: &str| {
             if let Err(error) = netlink.delete_link(name) {
                 tracing::warn!(%name, error = %Chain(&error), "failed to delete link of unmounted namespace");
             }

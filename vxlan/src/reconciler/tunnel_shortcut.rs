@@ -13,7 +13,7 @@ use crate::{
     rules::HostState,
     sys::{
         namespace::Namespace,
-        netlink::{Message, Netlink, Subscription},
+        netlink::{InHost, Message, Netlink, Subscription},
         xfrm,
     },
 };
@@ -88,7 +88,7 @@ impl TunnelShortcut {
     pub(crate) fn reconcile(
         &mut self,
         host: &Namespace,
-        netlink: &mut Netlink,
+        netlink: &mut Netlink<InHost>,
         desired: &Desired,
         state: &HostState,
         firewalls: Option<&Firewalls>,

@@ -24,7 +24,7 @@ use crate::{
     sys::{
         link::{self, Link},
         namespace::Namespace,
-        netlink::{Netlink, Request, ignore_existing},
+        netlink::{AnyNetlink, InNetwork, InSandbox, Netlink, Request, ignore_existing},
         reconcile::KernelError,
     },
     tables::{
@@ -64,15 +64,15 @@ impl SandboxLink {
     pub(crate) fn ensure(
         spec: &AttachSpec,
         network: &OverlayNetwork,
-        network_netlink: &mut Netlink,
+        network_netlink: &mut Netlink<InNetwork>,
         namespace: &Namespace,
         host: &Namespace,
     ) -> Result<Self, AttachError> {
         let sandbox_ns = open_sandbox(spec, host)?;
         let host_ifname = ports::host_name(spec.endpoint);
         let failed = |step| kernel(spec.endpoint, step);
-        let mut sandbox_netlink =
-            Netlink::open(&sandbox_ns).map_err(failed("open a netlink socket in the sandbox"))?;
+        let mut sandbox_netlink = Netlink::in_sandbox(&sandbox_ns)
+            .map_err(failed("open a netlink socket in the sandbox"))?;
         let mut links = sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
         let segment = SegmentKind::Bridge;
 
@@ -126,7 +126,7 @@ impl SandboxLink {
     pub(crate) fn configure(
         &self,
         spec: &AttachSpec,
-        network_netlink: &mut Netlink,
+        network_netlink: &mut Netlink<InNetwork>,
     ) -> Result<(), AttachError> {
         if spec.sandbox == Sandbox::Engine {
             return Ok(());
@@ -140,10 +140,10 @@ impl SandboxLink {
     fn configure_inside(
         &self,
         spec: &AttachSpec,
-        network_netlink: &mut Netlink,
+        network_netlink: &mut Netlink<InNetwork>,
     ) -> Result<(), AttachError> {
         let failed = |step| kernel(spec.endpoint, step);
-        let mut netlink = Netlink::open(&self.sandbox_ns)
+        let mut netlink = Netlink::in_sandbox(&self.sandbox_ns)
             .map_err(failed("open a netlink socket in the sandbox"))?;
         let index = netlink.index(&self.ifname).map_err(failed("find the interface"))?;
 
@@ -190,7 +190,7 @@ impl SandboxLink {
     ///
     /// The bridge learns of the carrier from a kernel worker, which may be delayed. Querying the
     /// link flushes that work (Linux 6.8).
-    fn await_carrier(&self, network_netlink: &mut Netlink) {
+    fn await_carrier(&self, network_netlink: &mut Netlink<InNetwork>) {
         // Stop waiting if the port cannot be read. It has been deleted, which later steps report.
         let forwards =
             || network_netlink.link(&self.host_ifname).map_or(true, |link| link.forwards());
@@ -201,7 +201,7 @@ impl SandboxLink {
 
     /// Waits until the sandbox has local routes for its addresses. For IPv6, a kernel worker adds
     /// them asynchronously.
-    fn await_addresses(&self, spec: &AttachSpec, sandbox_ns: &mut Netlink) {
+    fn await_addresses(&self, spec: &AttachSpec, sandbox_ns: &mut Netlink<InSandbox>) {
         for prefix in &spec.addresses {
             if !poll_until(|| sandbox_ns.has_local_route(prefix.ip).unwrap_or(true)) {
                 let port = &self.host_ifname;
@@ -226,7 +226,11 @@ impl SandboxLink {
     ///
     /// With `arp_notify` and `ndisc_notify` set, the kernel sends them whenever the MAC address is
     /// set, even to its current value.
-    fn announce(&self, spec: &AttachSpec, netlink: &mut Netlink) -> Result<(), KernelError> {
+    fn announce(
+        &self,
+        spec: &AttachSpec,
+        netlink: &mut Netlink<InSandbox>,
+    ) -> Result<(), KernelError> {
         self.sandbox_ns.run(|| write_settings(&sandbox_settings(&self.ifname, self.segment)))?;
         let mac = LinkAttribute::Address(spec.mac.octets().to_vec());
         Ok(netlink.change_link(&self.ifname, vec![mac])?)
@@ -236,7 +240,7 @@ impl SandboxLink {
 /// Adds a default route via `gateway`, unless `routes` already has one for that address family.
 fn add_default_route(
     spec: &AttachSpec,
-    netlink: &mut Netlink,
+    netlink: &mut Netlink<InSandbox>,
     routes: &[(IpAddr, u32)],
     index: u32,
     gateway: IpAddr,
@@ -350,7 +354,7 @@ pub(crate) fn open_sandbox(spec: &AttachSpec, host: &Namespace) -> Result<Namesp
 }
 
 /// Rejects subnets that overlap an existing host route, which would divert their packets.
-fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachError> {
+fn refuse_overlap(spec: &AttachSpec, host: &mut AnyNetlink) -> Result<(), AttachError> {
     let failed = |step| kernel(spec.endpoint, step);
     let links = host.links().map_err(failed("list the host's interfaces"))?;
     let routes = host.routes().map_err(failed("list the host's routes"))?;
@@ -436,7 +440,7 @@ pub(crate) fn temporary_name(endpoint: EndpointId) -> String {
 fn create(
     spec: &AttachSpec,
     network: &OverlayNetwork,
-    network_netlink: &mut Netlink,
+    network_netlink: &mut Netlink<InNetwork>,
     bridge: u32,
     host_ifname: &str,
     sandbox_ns: &Namespace,

@@ -20,7 +20,7 @@ pub fn set_default_routes(
     gateways: &[IpAddr],
     displaced: &[IpAddr],
 ) -> Result<(), NetlinkError> {
-    let mut netlink = Netlink::open(sandbox)?;
+    let mut netlink = Netlink::in_sandbox(sandbox)?;
     let index = netlink.index(ifname)?;
     let routes = netlink.default_routes()?;
     for &gateway in gateways {

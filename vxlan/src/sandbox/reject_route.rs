@@ -38,5 +38,5 @@ pub fn add_reject_route(
         Reject::Unreachable => RouteType::Unreachable,
         Reject::Prohibit => RouteType::Prohibit,
     };
-    Netlink::open(sandbox)?.add_route(towards(message, destination, metric))
+    Netlink::in_sandbox(sandbox)?.add_route(towards(message, destination, metric))
 }

@@ -10,7 +10,7 @@ use weft_model::EndpointId;
 
 use crate::{
     Namespace,
-    sys::netlink::{Netlink, NetlinkError},
+    sys::netlink::{AnyNetlink, Netlink, NetlinkError},
     tables::ports,
 };
 
@@ -36,19 +36,19 @@ pub fn limit_port(
     sent: Option<TokenBucket>,
 ) -> Result<(), NetlinkError> {
     let name = ports::host_name(endpoint);
-    let mut netlink = Netlink::open(network)?;
+    let mut netlink = Netlink::in_network(network)?;
     let link = netlink.link(&name)?;
     if let Some(bucket) = received {
         netlink.limit(link.index, bucket)?;
     }
     if let Some(bucket) = sent {
         let peer = link.peer.ok_or(NetlinkError::NoInterface { name })?;
-        Netlink::open(sandbox)?.limit(peer, bucket)?;
+        Netlink::in_sandbox(sandbox)?.limit(peer, bucket)?;
     }
     Ok(())
 }
 
-impl Netlink {
+impl AnyNetlink {
     fn limit(&mut self, index: u32, bucket: TokenBucket) -> Result<(), NetlinkError> {
         let mut message = TcMessage::with_index(index.cast_signed());
         message.header.parent = TcHandle::ROOT;

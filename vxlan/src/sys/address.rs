@@ -12,7 +12,7 @@ use netlink_packet_route::{
 use rtnetlink::AddressMessageBuilder;
 use weft_desired::Prefix;
 
-use crate::sys::netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing};
+use crate::sys::netlink::{AnyNetlink, NetlinkError, ignore_existing, ignore_missing};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FlaggedAddress {
@@ -36,7 +36,7 @@ impl FlaggedAddress {
     }
 }
 
-impl Netlink {
+impl AnyNetlink {
     /// Returns the addresses of the link with `index`.
     pub(crate) fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, NetlinkError> {
         Ok(self.addresses_of(index)?.into_iter().map(|(_, prefix)| prefix).collect())

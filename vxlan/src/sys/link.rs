@@ -26,7 +26,7 @@ use weft_model::{CollectTree as _, MacvlanMode};
 use crate::sys::{
     ipv6::has_ipv6,
     namespace::Namespace,
-    netlink::{Netlink, NetlinkError, ignore_missing},
+    netlink::{AnyNetlink, NetlinkError, ignore_missing},
 };
 
 /// The attributes of a network interface that the reconcilers use.
@@ -245,11 +245,11 @@ impl Namespace {
     ///
     /// Fails if the namespace cannot be entered or the caller lacks `CAP_NET_ADMIN`.
     pub fn take_up_loopback(&self) -> Result<(), NetlinkError> {
-        Netlink::open(self)?.set_up("lo")
+        AnyNetlink::open(self)?.set_up("lo")
     }
 }
 
-impl Netlink {
+impl AnyNetlink {
     /// Returns all links by name, without statistics, which would double the size of the dump. The
     /// kernel then also omits the IPv6 address generation mode.
     pub(crate) fn links(&mut self) -> Result<BTreeMap<String, Link>, NetlinkError> {

@@ -14,7 +14,7 @@ use weft_model::MacAddr;
 
 use crate::sys::{
     link::family,
-    netlink::{Netlink, NetlinkError},
+    netlink::{AnyNetlink, NetlinkError},
 };
 
 /// The attributes of a neighbour or FDB entry that the data plane uses.
@@ -60,7 +60,7 @@ impl Neighbour {
     }
 }
 
-impl Netlink {
+impl AnyNetlink {
     /// Returns the neighbour entries of the link with `index`.
     pub(crate) fn neighbours(&mut self, index: u32) -> Result<Vec<Neighbour>, NetlinkError> {
         let all: Vec<Neighbour> = self.dump(&all(AddressFamily::Unspec, 0))?;

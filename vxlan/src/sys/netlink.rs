@@ -6,6 +6,8 @@ mod socket;
 use std::{
     hash::{DefaultHasher, Hasher as _},
     io,
+    marker::PhantomData,
+    ops::{Deref, DerefMut},
 };
 
 use libc::NETLINK_ROUTE;
@@ -25,11 +27,69 @@ pub(crate) struct Request {
     pub(crate) flags: u16,
 }
 
-/// A blocking rtnetlink client for one network namespace.
+/// An rtnetlink client whose type names its namespace: [`InHost`], [`InNetwork`] or [`InSandbox`].
+///
+/// Passing the host's client in place of a network's would reconfigure the host, so the two have
+/// different types. The requests are the methods of [`AnyNetlink`].
 #[derive(Debug)]
-pub(crate) struct Netlink(Socket);
+pub(crate) struct Netlink<N>(AnyNetlink, PhantomData<N>);
 
-impl Netlink {
+/// Marks a client in the host's namespace.
+#[derive(Debug)]
+pub(crate) enum InHost {}
+
+/// Marks a client in a network's namespace.
+#[derive(Debug)]
+pub(crate) enum InNetwork {}
+
+/// Marks a client in a container's namespace.
+#[derive(Debug)]
+pub(crate) enum InSandbox {}
+
+impl Netlink<InHost> {
+    pub(crate) fn in_host(host: &Namespace) -> Result<Self, NetlinkError> {
+        Ok(Self(AnyNetlink::open(host)?, PhantomData))
+    }
+}
+
+impl Netlink<InNetwork> {
+    pub(crate) fn in_network(network: &Namespace) -> Result<Self, NetlinkError> {
+        Ok(Self(AnyNetlink::open(network)?, PhantomData))
+    }
+}
+
+impl Netlink<InSandbox> {
+    pub(crate) fn in_sandbox(sandbox: &Namespace) -> Result<Self, NetlinkError> {
+        Ok(Self(AnyNetlink::open(sandbox)?, PhantomData))
+    }
+}
+
+impl<N> From<Netlink<N>> for AnyNetlink {
+    fn from(netlink: Netlink<N>) -> Self {
+        netlink.0
+    }
+}
+
+impl<N> Deref for Netlink<N> {
+    type Target = AnyNetlink;
+
+    fn deref(&self) -> &AnyNetlink {
+        &self.0
+    }
+}
+
+impl<N> DerefMut for Netlink<N> {
+    fn deref_mut(&mut self) -> &mut AnyNetlink {
+        &mut self.0
+    }
+}
+
+/// A blocking rtnetlink client for one network namespace of any kind. Code that is meant for one
+/// kind takes a [`Netlink`] instead.
+#[derive(Debug)]
+pub(crate) struct AnyNetlink(Socket);
+
+impl AnyNetlink {
     pub(crate) fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
         namespace.run(Self::here)
     }

@@ -14,10 +14,10 @@ use netlink_packet_route::{
 use crate::sys::{
     link::{self, Link},
     namespace::Namespace,
-    netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
+    netlink::{AnyNetlink, NetlinkError, ignore_existing, ignore_missing},
 };
 
-impl Netlink {
+impl AnyNetlink {
     /// Returns all links in the namespace with id `nsid`.
     pub(crate) fn links_in(&mut self, nsid: i32) -> Result<BTreeMap<String, Link>, NetlinkError> {
         self.links_of(link::at(0, [LinkAttribute::IfNetNsId(nsid)]))

@@ -22,7 +22,7 @@ use weft_model::CollectTree as _;
 use crate::sys::{
     link::family,
     namespace::Namespace,
-    netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
+    netlink::{AnyNetlink, Netlink, NetlinkError, ignore_existing, ignore_missing},
 };
 
 /// The attributes of a route that the data plane uses.
@@ -110,12 +110,12 @@ pub fn add_route(
     gateway: IpAddr,
     metric: Option<u32>,
 ) -> Result<(), NetlinkError> {
-    let mut netlink = Netlink::open(sandbox)?;
+    let mut netlink = Netlink::in_sandbox(sandbox)?;
     let route = default_route(netlink.index(ifname)?, gateway);
     netlink.add_route(towards(route, destination, metric))
 }
 
-impl Netlink {
+impl AnyNetlink {
     /// Returns the index of the egress interface for `ip`, or `None` if there is no route.
     pub(crate) fn egress_link(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
         Ok(self.route_to(ip)?.and_then(|route| route.link))

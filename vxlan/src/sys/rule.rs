@@ -13,7 +13,7 @@ use nix::errno::Errno;
 
 use crate::sys::{
     link::family,
-    netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
+    netlink::{AnyNetlink, NetlinkError, ignore_existing, ignore_missing},
 };
 
 /// The attributes of a routing rule that the data plane uses.
@@ -29,7 +29,7 @@ pub(crate) struct Rule {
     pub(crate) table: u32,
 }
 
-impl Netlink {
+impl AnyNetlink {
     /// Returns the routing rules of `family`. The list is empty if the kernel lacks policy routing
     /// for that family, for example with `ipv6.disable=1`.
     pub(crate) fn rule_messages(

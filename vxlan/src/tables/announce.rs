@@ -17,7 +17,7 @@ use crate::{
     sys::{
         namespace::Namespace,
         neighbour,
-        netlink::{Netlink, Request},
+        netlink::{InNetwork, Netlink, Request},
         reconcile::KernelError,
     },
     tables::{bridge::BRIDGE, ports::Ports, scope::Scope},
@@ -88,7 +88,7 @@ fn owners(network: &OverlayNetwork, ports: &Ports) -> BTreeMap<IpAddr, MacAddr> 
 pub(crate) fn announce(
     moved: &BTreeMap<IpAddr, MacAddr>,
     namespace: &Namespace,
-    inside: &mut Netlink,
+    inside: &mut Netlink<InNetwork>,
 ) -> Result<(), KernelError> {
     if moved.is_empty() {
         return Ok(());

@@ -5,7 +5,7 @@ use crate::{
     OverlayNetwork, Transport,
     sys::{
         link::{self, Link},
-        netlink::{Netlink, NetlinkError},
+        netlink::{InNetwork, Netlink, NetlinkError},
     },
 };
 
@@ -69,13 +69,13 @@ impl Bridge {
 }
 
 impl BridgeSettings {
-    pub(crate) fn create(&self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+    pub(crate) fn create(&self, netlink: &mut Netlink<InNetwork>) -> Result<(), NetlinkError> {
         let mut message = link::bridge(BRIDGE, Vec::new());
         message.attributes.extend(self.mac.map(mac_attribute));
         netlink.create_link(message)
     }
 
-    pub(crate) fn configure(&self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+    pub(crate) fn configure(&self, netlink: &mut Netlink<InNetwork>) -> Result<(), NetlinkError> {
         netlink.set_mtu(BRIDGE, self.mtu)?;
         let mut attributes: Vec<_> = self.mac.map(mac_attribute).into_iter().collect();
         attributes.extend(self.mark.clone().map(LinkAttribute::IfAlias));

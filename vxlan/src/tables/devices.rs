@@ -12,7 +12,7 @@ use crate::{
         ipv6::has_ipv6,
         link,
         namespace::Namespace,
-        netlink::Netlink,
+        netlink::{InHost, InNetwork, Netlink},
         reconcile::{KernelError, KernelTable},
     },
     tables::{
@@ -118,8 +118,8 @@ pub(crate) fn plan(desired: &Links, actual: &Links) -> Vec<LinkOp> {
 /// namespace, where their UDP socket stays.
 pub(crate) struct KernelLinks<'a> {
     pub(crate) namespace: &'a Namespace,
-    pub(crate) inside: &'a mut Netlink,
-    pub(crate) host: &'a mut Netlink,
+    pub(crate) inside: &'a mut Netlink<InNetwork>,
+    pub(crate) host: &'a mut Netlink<InHost>,
     pub(crate) tunnel: &'a mut TunnelPort,
 }
 

@@ -15,7 +15,7 @@ use crate::{
     Table,
     sys::{
         neighbour::{self, Neighbour},
-        netlink::{Netlink, NetlinkError, Request, ignore_existing, ignore_missing},
+        netlink::{InNetwork, Netlink, NetlinkError, Request, ignore_existing, ignore_missing},
         reconcile::{KernelError, KernelTable},
     },
     tables::{
@@ -108,7 +108,7 @@ impl Fdb {
 
 /// The [`KernelTable`] for the FDB of a network's bridge and VXLAN device.
 pub(crate) struct KernelFdb<'a> {
-    pub(crate) netlink: &'a mut Netlink,
+    pub(crate) netlink: &'a mut Netlink<InNetwork>,
     /// The addresses whose entries are planned. A partial scope requires that `known` is set,
     /// because the kernel can be read only with the full list of ports.
     pub(crate) scope: &'a Scope,
@@ -189,7 +189,7 @@ impl KernelFdb<'_> {
 
 /// Returns the VTEPs to which the namespace's VXLAN device has sent a frame within `window`.
 pub(crate) fn used_vteps(
-    netlink: &mut Netlink,
+    netlink: &mut Netlink<InNetwork>,
     window: Duration,
 ) -> Result<BTreeSet<VtepAddr>, NetlinkError> {
     let all = neighbour::all(AddressFamily::Bridge, netlink.index(VXLAN)?);
@@ -372,7 +372,7 @@ mod tests {
         let used = namespace.run(|| {
             let mut shell = std::process::Command::new("sh");
             assert!(shell.args(["-ec", script]).output()?.status.success());
-            used_vteps(&mut Netlink::here()?, Duration::from_secs(2))
+            used_vteps(&mut Netlink::in_network(&namespace)?, Duration::from_secs(2))
         });
         assert_eq!(used.unwrap(), ["192.0.2.2".parse().unwrap()].into());
     }

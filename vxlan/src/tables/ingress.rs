@@ -22,7 +22,7 @@ use crate::{
     OverlayNetwork, Table,
     sys::{
         link, neighbour,
-        netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
+        netlink::{InNetwork, Netlink, NetlinkError, ignore_existing, ignore_missing},
         reconcile::{KernelError, KernelTable},
         route,
     },
@@ -74,7 +74,7 @@ pub(crate) fn plan(desired: &PolicyRouting, actual: &PolicyRouting) -> Vec<Routi
 }
 
 /// The [`KernelTable`] for the policy routing of a network's namespace.
-pub(crate) struct KernelPolicyRouting<'a>(pub(crate) &'a mut Netlink);
+pub(crate) struct KernelPolicyRouting<'a>(pub(crate) &'a mut Netlink<InNetwork>);
 
 impl KernelTable for KernelPolicyRouting<'_> {
     const TABLE: Table = Table::Ingress;

@@ -16,7 +16,7 @@ use crate::{
     Table, Transport,
     sys::{
         namespace::{self, Namespace},
-        netlink::{Netlink, NetlinkError},
+        netlink::{InNetwork, Netlink, NetlinkError},
         reconcile::{KernelError, KernelTable},
     },
     tables::ports,
@@ -128,7 +128,7 @@ impl PortMtu {
 
 /// The [`KernelTable`] for the MTUs of both ends of a network's ports.
 pub(crate) struct KernelMtus<'a> {
-    pub(crate) inside: &'a mut Netlink,
+    pub(crate) inside: &'a mut Netlink<InNetwork>,
     /// The host's namespace, which holds veth peers that the engine has not moved yet.
     pub(crate) host: &'a Namespace,
     pub(crate) transport: Transport,
@@ -180,7 +180,7 @@ impl KernelMtus<'_> {
             }
             MtuOp::SandboxEnd { end: SandboxEnd { nsid: Some(nsid), index }, mtu, .. } => {
                 let sandbox = sandboxes.get(&nsid).ok_or(KernelError::HiddenSandbox)?;
-                let mut netlink = Netlink::open(sandbox)?;
+                let mut netlink = Netlink::in_sandbox(sandbox)?;
                 Ok(netlink.change_link_at(index, sandbox_end(mtu, self.transport))?)
             }
         }

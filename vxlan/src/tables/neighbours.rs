@@ -8,7 +8,7 @@ use crate::{
     Table,
     sys::{
         neighbour,
-        netlink::{Netlink, NetlinkError, Request, ignore_missing},
+        netlink::{InNetwork, Netlink, NetlinkError, Request, ignore_missing},
         reconcile::{KernelError, KernelTable},
     },
     tables::{scope::Scope, vtep::VXLAN},
@@ -43,7 +43,7 @@ pub(crate) fn plan(desired: &Neighbours, actual: &Neighbours) -> Vec<NeighbourOp
 
 /// The [`KernelTable`] for the permanent neighbour entries of a network's VXLAN device.
 pub(crate) struct KernelNeighbours<'a> {
-    pub(crate) netlink: &'a mut Netlink,
+    pub(crate) netlink: &'a mut Netlink<InNetwork>,
     pub(crate) scope: &'a Scope,
     /// The cached entries, or `None` if they must be read from the kernel.
     pub(crate) known: &'a mut Option<Neighbours>,

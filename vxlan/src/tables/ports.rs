@@ -7,7 +7,7 @@ use crate::{
     AttachSpec, Port, Table,
     sys::{
         link::{self, Link},
-        netlink::{Netlink, NetlinkError},
+        netlink::{InNetwork, Netlink, NetlinkError},
         reconcile::{KernelError, KernelTable},
     },
     tables::bridge::BRIDGE,
@@ -131,7 +131,7 @@ impl fmt::Display for Label {
 
 /// The [`KernelTable`] for the ports in a network's namespace.
 pub(crate) struct KernelPorts<'a> {
-    pub(crate) netlink: &'a mut Netlink,
+    pub(crate) netlink: &'a mut Netlink<InNetwork>,
     /// The cached ports, or `None` if they must be read from the kernel.
     pub(crate) known: &'a mut Option<Arc<Ports>>,
 }
@@ -174,7 +174,7 @@ impl KernelPorts<'_> {
 }
 
 /// Reads the ports of a network's namespace.
-pub(crate) fn read(netlink: &mut Netlink) -> Result<Ports, NetlinkError> {
+pub(crate) fn read(netlink: &mut Netlink<InNetwork>) -> Result<Ports, NetlinkError> {
     let links = netlink.links()?;
     let bridge = links.get(BRIDGE).map(|link| link.index);
     Ok(links.values().filter_map(|link| port(link, bridge)).collect_tree())
@@ -184,7 +184,7 @@ pub(crate) fn read(netlink: &mut Netlink) -> Result<Ports, NetlinkError> {
 pub(crate) fn learn(
     known: &mut Option<Arc<Ports>>,
     name: &str,
-    netlink: &mut Netlink,
+    netlink: &mut Netlink<InNetwork>,
 ) -> Result<(), NetlinkError> {
     if let Some(ports) = known.as_mut().map(Arc::make_mut) {
         let bridge = netlink.index(BRIDGE)?;

@@ -8,7 +8,11 @@ use weft_tunnel::{Forwarding, TapQueues, Tunnel};
 
 use crate::{
     Missing,
-    sys::{namespace::Namespace, netlink::Netlink, reconcile::KernelError},
+    sys::{
+        namespace::Namespace,
+        netlink::{InNetwork, Netlink},
+        reconcile::KernelError,
+    },
     tables::vtep::TAP,
 };
 
@@ -53,7 +57,7 @@ impl TunnelPort {
     pub(crate) fn open(
         &mut self,
         namespace: &Namespace,
-        inside: &mut Netlink,
+        inside: &mut Netlink<InNetwork>,
     ) -> Result<(), KernelError> {
         let tunnel =
             self.tunnel.as_ref().map_err(|missing| KernelError::NoTunnel(missing.clone()))?;
@@ -67,7 +71,7 @@ impl TunnelPort {
     pub(crate) fn prepare(
         &mut self,
         namespace: &Namespace,
-        inside: &mut Netlink,
+        inside: &mut Netlink<InNetwork>,
     ) -> Result<(), KernelError> {
         let index = inside.index(TAP)?;
         let opened = self.opened.as_ref().is_some_and(|(of, _)| *of == index);

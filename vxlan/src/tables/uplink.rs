@@ -26,7 +26,7 @@ use crate::{
     sys::{
         link::{self, Link},
         namespace::Namespace,
-        netlink::{Netlink, NetlinkError},
+        netlink::{AnyNetlink, InHost, InNetwork, Netlink, NetlinkError},
         reconcile::{KernelError, KernelTable},
         route::{default_route, towards},
         sysctl::{Assign, KernelSettings, Settings},
@@ -236,8 +236,8 @@ pub(crate) struct KernelUplink<'a> {
     pub(crate) network: NetworkId,
     pub(crate) namespace: &'a Namespace,
     pub(crate) host_namespace: &'a Namespace,
-    pub(crate) inside: &'a mut Netlink,
-    pub(crate) host: &'a mut Netlink,
+    pub(crate) inside: &'a mut Netlink<InNetwork>,
+    pub(crate) host: &'a mut Netlink<InHost>,
 }
 
 impl KernelTable for KernelUplink<'_> {
@@ -297,7 +297,7 @@ impl KernelUplink<'_> {
                 return self.settings().apply(slice::from_ref(assign)).into_iter().collect();
             }
             UplinkOp::Create { mtu } => self.create(mtu),
-            UplinkOp::AdmitLoopback => self.on(Side::Host, Netlink::add_loopback_route),
+            UplinkOp::AdmitLoopback => self.on(Side::Host, AnyNetlink::add_loopback_route),
             UplinkOp::Configure { side, mtu } => {
                 let (netlink, name) = self.end(side);
                 netlink.set_mtu(&name, mtu)?;
@@ -346,13 +346,13 @@ impl KernelUplink<'_> {
     fn on<T>(
         &mut self,
         side: Side,
-        change: impl FnOnce(&mut Netlink, u32) -> Result<T, NetlinkError>,
+        change: impl FnOnce(&mut AnyNetlink, u32) -> Result<T, NetlinkError>,
     ) -> Result<T, NetlinkError> {
         let (netlink, name) = self.end(side);
         netlink.index(&name).and_then(|index| change(netlink, index))
     }
 
-    fn end(&mut self, side: Side) -> (&mut Netlink, String) {
+    fn end(&mut self, side: Side) -> (&mut AnyNetlink, String) {
         match side {
             Side::Host => (self.host, host_name(self.network)),
             Side::Network => (self.inside, UPLINK.to_owned()),

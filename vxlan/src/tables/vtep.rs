@@ -12,7 +12,7 @@ use crate::{
     OverlayNetwork, Transport,
     sys::{
         link::{self, Link},
-        netlink::{Netlink, NetlinkError},
+        netlink::{InNetwork, Netlink, NetlinkError},
     },
     tables::bridge::BRIDGE,
 };
@@ -152,7 +152,11 @@ pub(crate) fn device(transport: Transport) -> Option<&'static str> {
 }
 
 impl VtepSettings {
-    pub(crate) fn configure(&self, name: &str, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+    pub(crate) fn configure(
+        &self,
+        name: &str,
+        netlink: &mut Netlink<InNetwork>,
+    ) -> Result<(), NetlinkError> {
         let bridge = netlink.index(BRIDGE)?;
         netlink.set_mtu(name, self.mtu)?;
         let mut attributes = vec![LinkAttribute::Controller(bridge)];

@@ -70,7 +70,7 @@ impl PortFilter {
     ) -> Result<Vec<(Self, Option<PortDenial>)>, KernelError> {
         let mut tables = nftables::read(&mut Netfilter::open(host)?)?;
         tables.extend(legacy::read(host)?);
-        let interface = Some((ifname, Netlink::open(host)?.index(ifname)?));
+        let interface = Some((ifname, Netlink::in_host(host)?.index(ifname)?));
 
         let packet = Packet { interface, source: peer, ..Packet::new(family(vtep)) };
         let filters = tables.iter().flat_map(|table| {

@@ -23,7 +23,7 @@ use crate::{
     host::{aliases::SITE_CLIENT, underlay},
     services::conntrack::Connection,
     sys::{
-        netlink::Netlink,
+        netlink::{InHost, Netlink},
         nft::{Chain, family_names},
     },
     tables::uplink::HOST_PREFIX,
@@ -60,7 +60,7 @@ impl Containers {
     }
 
     /// Adds the addresses of the underlay interfaces, and the subnets of Docker's gateway bridge.
-    pub(crate) fn read(&mut self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+    pub(crate) fn read(&mut self, netlink: &mut Netlink<InHost>) -> Result<(), NetlinkError> {
         let underlay = underlay::links(netlink)?;
         let bridge = netlink.find_link(DOCKER_GATEWAY)?.map(|link| link.index);
         for (link, prefix) in netlink.all_addresses()? {

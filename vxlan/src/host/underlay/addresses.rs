@@ -8,7 +8,12 @@ use netlink_packet_route::link::InfoKind;
 use super::{UnderlayError, is_global, is_ours, subnet};
 use crate::{
     Prefix,
-    sys::{address::FlaggedAddress, link::Link, namespace::Namespace, netlink::Netlink},
+    sys::{
+        address::FlaggedAddress,
+        link::Link,
+        namespace::Namespace,
+        netlink::{InHost, Netlink},
+    },
 };
 
 /// An address on one of the host's interfaces.
@@ -38,7 +43,7 @@ pub enum InterfaceKind {
 ///
 /// Fails if a netlink request fails.
 pub fn host_addresses(host: &Namespace) -> Result<Vec<HostAddress>, UnderlayError> {
-    let mut netlink = Netlink::open(host)?;
+    let mut netlink = Netlink::in_host(host)?;
     let links = netlink.links()?;
     let addresses = netlink.all_addresses()?.into_iter().filter_map(|(index, prefix)| {
         let link = links.values().find(|link| link.index == index && !is_ours(link))?;
@@ -64,7 +69,7 @@ pub struct UnstableAddresses {
 
 impl UnstableAddresses {
     pub fn read(host: &Namespace) -> Result<Self, UnderlayError> {
-        let addresses = Netlink::open(host)?.flagged_addresses()?;
+        let addresses = Netlink::in_host(host)?.flagged_addresses()?;
         let superseded = addresses.iter().filter(|address| is_superseded(address, &addresses));
         Ok(Self {
             superseded: superseded.map(|address| address.prefix.ip).collect(),
@@ -78,7 +83,9 @@ impl UnstableAddresses {
 }
 
 /// Returns the addresses that are not [superseded](UnstableAddresses::superseded), with their links.
-pub(super) fn candidates(netlink: &mut Netlink) -> Result<Vec<(u32, Prefix)>, UnderlayError> {
+pub(super) fn candidates(
+    netlink: &mut Netlink<InHost>,
+) -> Result<Vec<(u32, Prefix)>, UnderlayError> {
     let addresses = netlink.flagged_addresses()?;
     Ok(addresses
         .iter()

@@ -10,7 +10,7 @@ use crate::{
     sandbox::macvlan,
     sys::{
         namespace::{Directory, Namespace, NamespaceError},
-        netlink::{Netlink, NetlinkError},
+        netlink::{InNetwork, Netlink, NetlinkError},
         reconcile::KernelError,
     },
     tables::{
@@ -21,13 +21,17 @@ use crate::{
 };
 
 /// Returns the network that a namespace belongs to, according to its bridge's alias.
-pub(crate) fn marked_network(inside: &mut Netlink) -> Result<Option<NetworkId>, NetlinkError> {
+pub(crate) fn marked_network(
+    inside: &mut Netlink<InNetwork>,
+) -> Result<Option<NetworkId>, NetlinkError> {
     Ok(bridge_mark(inside)?.as_deref().and_then(bridge::marked_network))
 }
 
 /// Returns the endpoints that have a port in a network's namespace or, for a macvlan network, in
 /// its sandboxes.
-pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<EndpointId>, KernelError> {
+pub(crate) fn present_endpoints(
+    inside: &mut Netlink<InNetwork>,
+) -> Result<BTreeSet<EndpointId>, KernelError> {
     if is_macvlan(inside)? {
         Ok(macvlan::endpoints(inside)?.into_keys().collect_tree())
     } else {
@@ -38,7 +42,7 @@ pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<Endpoin
 /// Returns the networks that have a namespace in `directory`, identified by their bridge aliases.
 pub(crate) fn present_networks(
     directory: &Directory,
-) -> Result<Vec<(NetworkId, Netlink)>, KernelError> {
+) -> Result<Vec<(NetworkId, Netlink<InNetwork>)>, KernelError> {
     let mut networks = Vec::new();
     for name in directory.names()? {
         let Some(mut inside) = open(directory, &name)? else { continue };
@@ -58,7 +62,7 @@ pub(crate) fn leftovers(
     let mut networks = Vec::new();
     for name in directory.names()?.into_iter().filter(|name| !known.contains(name)) {
         let marked = match directory.open(&name) {
-            Ok(namespace) => marked_network(&mut Netlink::open(&namespace)?)?,
+            Ok(namespace) => marked_network(&mut Netlink::in_network(&namespace)?)?,
             // The namespace was unmounted and only its file remains.
             Err(NamespaceError::NotANamespace { .. }) => None,
             Err(NamespaceError::Missing { .. }) => continue,
@@ -79,7 +83,7 @@ pub(crate) fn leftovers(
 /// `visible`.
 pub(crate) fn found_ports(
     id: NetworkId,
-    inside: &mut Netlink,
+    inside: &mut Netlink<InNetwork>,
     visible: &[Namespace],
 ) -> Result<Vec<FoundPort>, KernelError> {
     let mut ports_with_nsid = Vec::new();
@@ -112,12 +116,12 @@ pub(crate) fn found_ports(
     Ok(ports.collect())
 }
 
-pub(super) fn is_macvlan(inside: &mut Netlink) -> Result<bool, NetlinkError> {
+pub(super) fn is_macvlan(inside: &mut Netlink<InNetwork>) -> Result<bool, NetlinkError> {
     Ok(bridge_mark(inside)?.as_deref().is_some_and(bridge::is_macvlan))
 }
 
 /// Returns the alias of the namespace's bridge, if the bridge exists and has an alias.
-fn bridge_mark(inside: &mut Netlink) -> Result<Option<String>, NetlinkError> {
+fn bridge_mark(inside: &mut Netlink<InNetwork>) -> Result<Option<String>, NetlinkError> {
     Ok(inside.find_link(BRIDGE)?.and_then(|link| link.alias))
 }
 
@@ -133,11 +137,11 @@ pub(crate) fn present_vnis(directory: &Directory) -> Result<BTreeSet<Vni>, Kerne
     Ok(vnis)
 }
 
-fn open(directory: &Directory, name: &str) -> Result<Option<Netlink>, KernelError> {
+fn open(directory: &Directory, name: &str) -> Result<Option<Netlink<InNetwork>>, KernelError> {
     match directory.open(name) {
         // The namespace is being deleted, or was unmounted. Recreating the network reuses the
         // leftover file.
         Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => Ok(None),
-        namespace => Ok(Some(Netlink::open(&namespace?)?)),
+        namespace => Ok(Some(Netlink::in_network(&namespace?)?)),
     }
 }

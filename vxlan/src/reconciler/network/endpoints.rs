@@ -138,7 +138,7 @@ impl NetworkKernel {
         }
 
         // Do not detach the ports, so that the next pass reports them as lost.
-        let deleted = Netlink::open(&self.host_namespace)
+        let deleted = Netlink::in_host(&self.host_namespace)
             .and_then(|mut host| names.iter().try_for_each(|name| host.delete_link(name)));
         if let Err(error) = deleted {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete a returned interface");

@@ -10,7 +10,7 @@ use crate::{
     OverlayNetwork,
     rules::FOREIGN,
     sys::{
-        netlink::Netlink,
+        netlink::{InNetwork, Netlink},
         nft::{Nft, address_of},
         reconcile::KernelError,
     },
@@ -21,7 +21,7 @@ use crate::{
 /// table.
 pub(super) fn floating(
     network: &OverlayNetwork,
-    inside: &mut Netlink,
+    inside: &mut Netlink<InNetwork>,
 ) -> Result<BTreeMap<IpAddr, MacAddr>, KernelError> {
     if network.floating.is_empty() {
         return Ok(BTreeMap::new());

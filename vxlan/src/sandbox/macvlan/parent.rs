@@ -13,7 +13,7 @@ use crate::{
     sandbox::attach::retry,
     sys::{
         link::{self, Link},
-        netlink::Netlink,
+        netlink::{AnyNetlink, InHost, Netlink},
     },
 };
 
@@ -26,8 +26,8 @@ pub struct Parents {
 /// The current state of a macvlan parent interface.
 #[derive(Debug)]
 pub(crate) struct ParentLink {
-    /// A netlink socket in the parent's namespace.
-    pub(crate) netlink: Netlink,
+    /// A netlink socket in the parent's namespace, which is the host's or the network's.
+    pub(crate) netlink: AnyNetlink,
     pub(crate) index: u32,
     /// MTU in bytes.
     pub(crate) mtu: u32,
@@ -133,7 +133,7 @@ impl Parents {
             let by = netlink.link_in(None, index).map_or_else(|_| "a bridge".into(), |by| by.name);
             return Err(ParentError::InUse { name, by });
         }
-        Ok(ParentLink { netlink, index: link.index, mtu: link.mtu })
+        Ok(ParentLink { netlink: netlink.into(), index: link.index, mtu: link.mtu })
     }
 
     /// Creates and deletes a test macvlan in a temporary namespace. Returns the parent's addresses.
@@ -156,7 +156,8 @@ impl Parents {
             Some(Errno::EOPNOTSUPP) => ParentError::NoMacvlans { reason },
             _ => ParentError::Unusable { name, mode, reason },
         })?;
-        let deleted = Netlink::open(&scratch).and_then(|mut inside| inside.delete_link("probe0"));
+        let deleted =
+            Netlink::in_network(&scratch).and_then(|mut inside| inside.delete_link("probe0"));
         deleted.map_err(|error| failed(error.into()))?;
 
         let addresses = parent.netlink.addresses(parent.index);
@@ -164,17 +165,20 @@ impl Parents {
         Ok(addresses.into_iter().map(|prefix| prefix.ip).collect())
     }
 
-    fn open(&self) -> Result<Netlink, ParentError> {
-        Netlink::open(&self.host).map_err(ParentError::Host)
+    fn open(&self) -> Result<Netlink<InHost>, ParentError> {
+        Netlink::in_host(&self.host).map_err(ParentError::Host)
     }
 }
 
-fn find_link(netlink: &mut Netlink, name: InterfaceName) -> Result<Option<Link>, ParentError> {
+fn find_link(
+    netlink: &mut Netlink<InHost>,
+    name: InterfaceName,
+) -> Result<Option<Link>, ParentError> {
     netlink.find_link(name.as_str()).map_err(kernel("query interface", name))
 }
 
 /// Creates the VLAN interface `name`, marks it with weft's alias and brings it up.
-fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentError> {
+fn make_vlan(netlink: &mut Netlink<InHost>, name: InterfaceName) -> Result<Link, ParentError> {
     let Some((lower, id)) = name.vlan() else { return Err(ParentError::Missing { name }) };
     let below = find_link(netlink, lower)?.ok_or(ParentError::MissingLower { name, lower })?;
     if !below.up {
@@ -203,7 +207,7 @@ fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentE
     find_link(netlink, name)?.ok_or(ParentError::Missing { name })
 }
 
-fn remove(netlink: &mut Netlink, name: InterfaceName) -> Result<(), ParentError> {
+fn remove(netlink: &mut Netlink<InHost>, name: InterfaceName) -> Result<(), ParentError> {
     let Some(link) = find_link(netlink, name)? else { return Ok(()) };
     if is_ours(&link) {
         netlink.delete_link(name.as_str()).map_err(kernel("delete VLAN", name))?;

@@ -11,7 +11,7 @@ use crate::{
     sys::{
         link::{self, Link},
         namespace::Namespace,
-        netlink::{Netlink, NetlinkError},
+        netlink::{InNetwork, Netlink, NetlinkError},
     },
     tables::ports::{self, Label},
 };
@@ -25,7 +25,7 @@ pub(crate) struct Attachment<'a> {
     pub(crate) parent: ParentLink,
     /// The network's namespace.
     pub(crate) namespace: &'a Namespace,
-    pub(crate) inside: &'a mut Netlink,
+    pub(crate) inside: &'a mut Netlink<InNetwork>,
     pub(crate) host: &'a Namespace,
 }
 
@@ -111,8 +111,8 @@ fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<Str
         // Delete the link from both namespaces, because the failed move may have left it in either,
         // under its temporary name.
         let _ = inside.delete_link(&temporary_name);
-        let _ =
-            Netlink::open(sandbox_ns).and_then(|mut netlink| netlink.delete_link(&temporary_name));
+        let _ = Netlink::in_sandbox(sandbox_ns)
+            .and_then(|mut netlink| netlink.delete_link(&temporary_name));
     }
     moved
 }
@@ -120,14 +120,14 @@ fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<Str
 /// Moves the macvlan into the sandbox and gives it an unused interface name.
 fn move_to_sandbox(
     spec: &AttachSpec,
-    inside: &mut Netlink,
+    inside: &mut Netlink<InNetwork>,
     temporary_name: &str,
     sandbox_ns: &Namespace,
 ) -> Result<String, AttachError> {
     let failed = |step| kernel(spec.endpoint, step);
     let index = inside.index(temporary_name).map_err(failed("find the port"))?;
     let mut sandbox_netlink =
-        Netlink::open(sandbox_ns).map_err(failed("open a netlink socket in the sandbox"))?;
+        Netlink::in_sandbox(sandbox_ns).map_err(failed("open a netlink socket in the sandbox"))?;
     let links = sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
     let ifname = attach::choose_name(spec, &links)?;
 
@@ -150,7 +150,7 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
         settings.map(|(key, value)| (format!("ipv6/conf/{}/{key}", sandbox_link.ifname), value));
     sandbox_link.set(spec, "configure the interface", &settings)?;
 
-    let mut netlink = Netlink::open(&sandbox_link.sandbox_ns)
+    let mut netlink = Netlink::in_sandbox(&sandbox_link.sandbox_ns)
         .map_err(failed("open a netlink socket in the sandbox"))?;
     if *mode == MacvlanMode::Passthru {
         // Set the MAC address again, because a passthru macvlan is created with its parent's. This
@@ -174,12 +174,17 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
 }
 
 /// Returns the endpoints that have a macvlan, with the namespace ids of their sandboxes.
-pub(crate) fn endpoints(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, i32>, NetlinkError> {
+pub(crate) fn endpoints(
+    inside: &mut Netlink<InNetwork>,
+) -> Result<BTreeMap<EndpointId, i32>, NetlinkError> {
     Ok(read(inside)?.into_iter().map(|(id, port)| (id, port.nsid)).collect_tree())
 }
 
 /// Deletes an endpoint's macvlan. Succeeds if the link does not exist.
-pub(crate) fn delete(inside: &mut Netlink, endpoint: EndpointId) -> Result<(), NetlinkError> {
+pub(crate) fn delete(
+    inside: &mut Netlink<InNetwork>,
+    endpoint: EndpointId,
+) -> Result<(), NetlinkError> {
     inside.delete_link(&ports::host_name(endpoint))?;
     match read(inside)?.remove(&endpoint) {
         Some(MacvlanPort { nsid, index, .. }) => inside.delete_link_in(nsid, index),
@@ -188,7 +193,7 @@ pub(crate) fn delete(inside: &mut Netlink, endpoint: EndpointId) -> Result<(), N
 }
 
 /// Deletes the macvlans of all endpoints on the network.
-pub(crate) fn delete_all(inside: &mut Netlink) -> Result<(), NetlinkError> {
+pub(crate) fn delete_all(inside: &mut Netlink<InNetwork>) -> Result<(), NetlinkError> {
     for MacvlanPort { nsid, index, .. } in read(inside)?.into_values() {
         inside.delete_link_in(nsid, index)?;
     }
@@ -196,7 +201,9 @@ pub(crate) fn delete_all(inside: &mut Netlink) -> Result<(), NetlinkError> {
 }
 
 /// Finds weft's macvlans in every sandbox that has an id in the network's namespace.
-fn read(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, MacvlanPort>, NetlinkError> {
+fn read(
+    inside: &mut Netlink<InNetwork>,
+) -> Result<BTreeMap<EndpointId, MacvlanPort>, NetlinkError> {
     let mut macvlans = BTreeMap::new();
     for nsid in inside.nsids()? {
         let links = match inside.links_in(nsid) {

@@ -23,7 +23,7 @@ const SWITCH_PORT: &str = "mv1";
 
 /// Finds or creates the substitute parent in a network's namespace.
 pub(crate) fn ensure(namespace: &Namespace, mtu: Option<u16>) -> Result<ParentLink, NetlinkError> {
-    let mut netlink = Netlink::open(namespace)?;
+    let mut netlink = Netlink::in_network(namespace)?;
     ignore_existing(netlink.create_link(link::veth(PARENT, link::named(SWITCH_PORT))))?;
     let bridge = netlink.index(BRIDGE)?;
     netlink.change_link(SWITCH_PORT, vec![LinkAttribute::Controller(bridge)])?;
@@ -34,5 +34,5 @@ pub(crate) fn ensure(namespace: &Namespace, mtu: Option<u16>) -> Result<ParentLi
         netlink.set_up(end)?;
     }
     let parent = netlink.link(PARENT)?;
-    Ok(ParentLink { netlink, index: parent.index, mtu: parent.mtu })
+    Ok(ParentLink { netlink: netlink.into(), index: parent.index, mtu: parent.mtu })
 }

@@ -87,4 +87,4 @@ pub use weft_desired::{
     Seen, Status, Table, TableStatus, Transport, Uplink, Verdict, VxlanPath, VxlanPathState,
     VxlanPaths, exposed_name,
 };
-pub use weft_desired::{Admission, AliasStatus, DesiredPlane, MAX_ADMITTED, PlaneStatus};
+pub use weft_desired::{Admission, DesiredPlane, MAX_ADMITTED, NatStatus, PlaneStatus};

@@ -15,7 +15,7 @@ use crate::{
     Sandbox, Table,
     fast_path::SharedPrograms,
     host::{
-        aliases::AliasRouting,
+        nat_addresses::NatRouting,
         published::{Claims, Containers, PublishedPorts, Ranges},
     },
     limits::DEFAULT_CONNECTION_LIMIT,
@@ -97,7 +97,7 @@ impl Preflight {
         Ok(())
     }
 
-    /// Applies the sample's host rules, alias routing and published port, and records what fails.
+    /// Applies the sample's host rules, NAT routing and published port, and records what fails.
     fn build_host(&mut self, host: &Namespace) -> Result<(), KernelError> {
         let vnis = sample::network().transport.vni().into_iter().collect_tree();
         let egress_sources = [(sample::network().id, Ipv4Addr::new(192, 0, 2, 1).into())].into();
@@ -107,7 +107,7 @@ impl Preflight {
             self.required.push(missing(HOST_RULES, Chain(&error)));
         }
 
-        let routing = AliasRouting::default().reconcile(
+        let routing = NatRouting::default().reconcile(
             &mut Nft::open(host)?,
             &mut Netlink::in_host(host)?,
             &sample::host(),

@@ -10,7 +10,7 @@ use serde_json::{from_value, json};
 use weft_control::{
     Config, Controller, Effect, Event, KernelResult, KernelWork, Now, Start,
     fixture::{Builder, host_context, node_id},
-    projection::Aliases,
+    projection::NatSettings,
     records::peer_cache::PeerCache,
     request::{Answer, AttachRequest, Request, RequestId, Sandbox, ServiceName, ServiceOrder},
     state::LocalState,
@@ -67,7 +67,7 @@ impl Host {
             orphans: [].into(),
             boot: "first".into(),
         };
-        let core = Controller::restore(config, Aliases::default(), start, Now::default())?;
+        let core = Controller::restore(config, NatSettings::default(), start, Now::default())?;
         // The warm-up has ended by then.
         let mut host = Self { core, uptime: Duration::from_mins(1) };
         host.step(Event::Tick)?;

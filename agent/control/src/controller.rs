@@ -79,7 +79,7 @@ use self::{
     store::{Store, Write},
 };
 use crate::{
-    projection::{Aliases, HostContext},
+    projection::{HostContext, NatSettings},
     records::{
         peer_cache::PeerCache,
         publisher::{Publisher, bounded},
@@ -141,7 +141,7 @@ pub struct Start {
 #[derive(Debug)]
 pub struct Controller {
     config: Config,
-    aliases: Aliases,
+    nat: NatSettings,
     now: Now,
     random: StdRng,
     store: Store,
@@ -178,14 +178,14 @@ enum Scope {
 
 impl Controller {
     /// Restores the controller from the state of the previous agent run. The first [`Event::Tick`]
-    /// returns the start-up effects. `aliases` has the range of the containers' NAT addresses.
+    /// returns the start-up effects. `nat` has the range of the containers' NAT addresses.
     ///
     /// # Errors
     ///
     /// Fails if the stored IPAM state belongs to another node or was written by a newer version.
     pub fn restore(
         config: Config,
-        aliases: Aliases,
+        nat: NatSettings,
         start: Start,
         now: Now,
     ) -> Result<Self, RestoreError> {
@@ -197,7 +197,7 @@ impl Controller {
         let spaces = AddressSpaces::restore(&state, me, config.timing, now.unix)?;
         let adopted =
             ports.iter().filter_map(|id| Some(state.endpoints.get(*id)?.endpoint.network));
-        let outputs = Outputs::new(&config, aliases.clone(), adopted.collect_tree());
+        let outputs = Outputs::new(&config, nat.clone(), adopted.collect_tree());
         let cache = ClusterCache::new(me, peers, &state, now.unix);
         let kernel_ops = KernelOps::resume(&state, &ports);
 
@@ -222,7 +222,7 @@ impl Controller {
             outputs,
             effects: Vec::new(),
             config,
-            aliases,
+            nat,
         };
 
         // Build this node's records, but discard the effect that would publish them, because the

@@ -5,7 +5,7 @@
 //! defined in the folder of its subject.
 
 pub use crate::{
-    addresses::aliases::Aliases,
+    addresses::nat_addresses::NatSettings,
     balancer::published_paths::{PublishedRange, published_ranges},
     host_port::places,
     policies::{

@@ -3,7 +3,7 @@
 //! The [`daemon`](crate::daemon) reads these at startup. Later changes to the underlay reach the
 //! [`control`](crate::control) task as events.
 
-pub(crate) mod alias_range;
+pub(crate) mod nat_range;
 pub(crate) mod disk_space;
 pub(crate) mod http;
 pub mod orphans;

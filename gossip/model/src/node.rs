@@ -119,8 +119,8 @@ impl Node {
 /// The address ranges that are in use around a host.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Routes {
-    /// The destinations in the main routing table, and the node's own aliases. New networks must not
-    /// overlap them.
+    /// The destinations in the main routing table, and the node's own NAT addresses. New networks
+    /// must not overlap them.
     pub main: Vec<IpNet>,
     /// The private destinations in other routing tables and in routing rules. Automatic subnets
     /// avoid them.

@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_control::{
     Config, Controller, Effect, Event, KernelResult, KernelWork, Now, Start,
     cluster::Cluster,
-    projection::{Aliases, HostContext},
+    projection::{HostContext, NatSettings},
     refusal::{Refusal, RefusalKind},
     request::{Attach, AttachRequest, Request, RequestId},
 };
@@ -175,7 +175,7 @@ impl Host {
             boot: self.kernel.boot.to_string(),
         };
         let now = Now { uptime: Duration::ZERO, unix: self.unix(world) };
-        let mut core = Controller::restore(config, Aliases::default(), start, now)
+        let mut core = Controller::restore(config, NatSettings::default(), start, now)
             .expect("the saved state belongs to this node");
         // The comparison is slow, and cannot detect a mutant, which changes nothing in the controller.
         if world.mutant.is_none() {

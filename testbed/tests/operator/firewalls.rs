@@ -1,6 +1,6 @@
 //! weft beside the host's own firewall. `make test-firewalls` runs the ignored tests.
 
-mod aliases;
+mod nat_addresses;
 mod differential;
 mod forwarding;
 mod products;
@@ -212,7 +212,7 @@ fn firewalld_reload_keeps_runtime_settings() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs firewalld: run `make test-firewalls`"]
-fn aliases_follow_the_default_zone_of_firewalld() -> anyhow::Result<()> {
+fn nat_addresses_follow_the_default_zone_of_firewalld() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let host = lab.host(1);
     FIREWALLD_2.start(host)?;

@@ -70,7 +70,8 @@ fn every_entry_host_admits_only_listed_clients() -> anyhow::Result<()> {
     publish(&lab.router().to_string())?;
     expect(&v4, &v6)?;
 
-    // A container has its host's address, on that host as on the others. Its alias admits nothing.
+    // A container has its host's address, on that host as on the others. Its NAT address admits
+    // nothing.
     let inside = web.namespace()?;
     let from_container = |ip, port| By::Tcp.ask(&inside, SocketAddr::new(ip, port));
     publish(&v4[1].to_string())?;

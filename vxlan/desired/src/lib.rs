@@ -5,7 +5,7 @@
 //! async code or IO, so the core can be tested without a kernel.
 
 mod admission;
-mod aliases;
+mod nat_addresses;
 mod flows;
 mod plane;
 mod firewall;
@@ -18,9 +18,9 @@ mod services_status;
 mod services;
 
 pub use admission::{Admission, MAX_ADMITTED, surplus};
-pub use aliases::AliasBlock;
 pub use firewall::{FirewallBlocks, FirewallRule};
 pub use flows::{Flow, Flows};
+pub use nat_addresses::NatBlock;
 pub use network::{
     AddressPair, Desired, HostRules, IngressRoutes, OverlayNetwork, Port, RemoteEndpoint,
     Transport, Uplink, UplinkPools,
@@ -29,7 +29,7 @@ pub use path::{
     Detour, HostRoute, PROBE_MTU, PROBE_NETWORK, PROBE_PORT, PathFault, PathFaults, ProbedHost,
     VxlanPath, VxlanPathState, VxlanPaths, probe_address, probe_mac, probe_vni,
 };
-pub use plane::{AliasStatus, DesiredPlane, EgressSources, PlaneStatus};
+pub use plane::{DesiredPlane, EgressSources, NatStatus, PlaneStatus};
 pub use policy::PortBlock;
 pub use policy::{Connection, Decision, EgressConnection, EgressPolicy, NetworkPolicy, Verdict};
 pub use port::{

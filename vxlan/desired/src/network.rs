@@ -196,16 +196,16 @@ pub struct HostRules {
 /// The address ranges of a host's uplinks. Each list has at most one range of each family.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct UplinkPools {
-    /// The alias ranges, whose addresses stand for containers and services in the host's namespace.
-    pub aliases: Vec<IpNet>,
+    /// The NAT ranges, whose addresses stand for containers and services in the host's namespace.
+    pub nat_ranges: Vec<IpNet>,
     /// The ranges from which the addresses of the uplinks' ends are allocated.
     pub links: Vec<IpNet>,
 }
 
 impl UplinkPools {
-    /// Iterates over the alias ranges, followed by the link pools.
+    /// Iterates over the NAT ranges, followed by the link pools.
     pub fn all(&self) -> impl Iterator<Item = IpNet> {
-        self.aliases.iter().chain(&self.links).copied()
+        self.nat_ranges.iter().chain(&self.links).copied()
     }
 }
 

@@ -41,7 +41,7 @@ pub struct PlaneStatus {
     pub firewall_blocks: Arc<FirewallBlocks>,
     /// The forwarding sysctls that another program has turned off recently.
     pub forwarding_resets: Vec<String>,
-    pub aliases: AliasStatus,
+    pub nat: NatStatus,
     /// The reason why the tunnel shortcut is off. That eBPF shortcut lets VXLAN packets bypass the
     /// host's IP stack. The reason is set only if some network could use the shortcut.
     pub tunnel_shortcut_off: Option<String>,
@@ -52,13 +52,13 @@ pub struct PlaneStatus {
     pub full_proxies: BTreeSet<HostPort>,
 }
 
-/// The state of the aliases, which are the addresses that stand for containers and services in the
+/// The state of the NAT addresses, which stand for containers and services in the
 /// host's namespace and its firewall rules.
 #[derive(Clone, Debug, Default)]
-pub struct AliasStatus {
-    /// The IPv4 alias range, if the host has one.
+pub struct NatStatus {
+    /// The IPv4 NAT range, if the host has one.
     pub range: Option<IpNet>,
-    /// The alias range of each family.
+    /// The NAT range of each family.
     pub ranges: Vec<IpNet>,
     /// Whether other machines on the host's network may also use addresses in the IPv4 range,
     /// because weft's rules for that range affect only weft's own connections.
@@ -67,6 +67,6 @@ pub struct AliasStatus {
     /// firewall sees on the network's egress traffic.
     pub sources: Vec<(NetworkId, IpAddr)>,
     /// The firewall chain with a forward rule that fails to match containers, because they have no
-    /// alias.
+    /// NAT address.
     pub missed_rule: Option<String>,
 }

@@ -1,9 +1,9 @@
 //! Routes the host's own connections to the networks that admit them.
 //!
-//! The routes share the aliases' table, and lead to the same uplinks. Each has two next hops that
-//! lead to the same place, which sets it apart from a route to a block of aliases. A network's task
-//! would delete a route with a single hop as a former block, together with the network's conntrack
-//! entries.
+//! The routes share the uplinks' table, and lead to the same uplinks. Each has two next hops that
+//! lead to the same place, which sets it apart from a route to a block of NAT addresses. A
+//! network's task would delete a route with a single hop as a former block, together with the
+//! network's conntrack entries.
 
 use std::{
     collections::BTreeSet,
@@ -29,7 +29,7 @@ use crate::{
         route::{Route, towards},
         rule::Rule,
     },
-    tables::uplink::{ALIAS_TABLE, NETWORK_LINK_LOCAL, subnet_ends},
+    tables::uplink::{NETWORK_LINK_LOCAL, UPLINK_TABLE, subnet_ends},
 };
 
 /// The host's routes to its containers.
@@ -82,8 +82,8 @@ impl ContainerRoutes {
     pub(crate) fn rules(&self, pools: &UplinkPools) -> BTreeSet<Rule> {
         let mut rules = BTreeSet::new();
         for (subnet, via) in &self.subnets {
-            let to = Some(widen(*subnet, &pools.aliases));
-            let any_source = Rule { to, is_local: true, table: ALIAS_TABLE, ..Rule::default() };
+            let to = Some(widen(*subnet, &pools.nat_ranges));
+            let any_source = Rule { to, is_local: true, table: UPLINK_TABLE, ..Rule::default() };
             if via.is_ipv6() {
                 rules.insert(any_source);
                 continue;
@@ -121,11 +121,11 @@ impl ContainerRoutes {
     }
 }
 
-/// Returns the widest prefix around `subnet`, up to a /8, that does not overlap `aliases`. Subnets
+/// Returns the widest prefix around `subnet`, up to a /8, that does not overlap `nat_ranges`. Subnets
 /// that widen to the same prefix share one rule, which matters because every route lookup tests
 /// every rule.
-fn widen(subnet: IpNet, aliases: &[IpNet]) -> IpNet {
-    let is_usable = |net: &IpNet| is_specific(net) && !overlaps_any(net, aliases);
+fn widen(subnet: IpNet, nat_ranges: &[IpNet]) -> IpNet {
+    let is_usable = |net: &IpNet| is_specific(net) && !overlaps_any(net, nat_ranges);
     let mut widest = subnet;
     while let Some(wider) = widest.supernet().filter(is_usable) {
         widest = wider;
@@ -191,13 +191,13 @@ impl Routing {
         let rules = self.rules.iter().filter(|rule| rule.table != u32::from(libc::RT_TABLE_MAIN));
         let destinations = routes.chain(rules.map(|rule| (rule.table, rule.to)));
         destinations
-            .filter_map(|(table, to)| to.filter(|to| table != ALIAS_TABLE && is_specific(to)))
+            .filter_map(|(table, to)| to.filter(|to| table != UPLINK_TABLE && is_specific(to)))
     }
 
     /// Returns the destination, link and next hop of each route to containers.
     fn installed(&self) -> BTreeSet<(IpNet, u32, IpAddr)> {
         let multipath =
-            self.routes.iter().filter(|route| route.table == ALIAS_TABLE && route.link.is_none());
+            self.routes.iter().filter(|route| route.table == UPLINK_TABLE && route.link.is_none());
         let paths = multipath.cloned().flat_map(Route::paths);
         paths.filter_map(|path| Some((path.destination?, path.link?, path.gateway?))).collect_tree()
     }
@@ -252,7 +252,7 @@ impl KernelTable for KernelRoutes<'_> {
 
 fn route(to: IpNet) -> RouteMessage {
     let mut route = towards(RouteMessageBuilder::<IpAddr>::new_static().build(), to, None);
-    route.attributes.push(RouteAttribute::Table(ALIAS_TABLE));
+    route.attributes.push(RouteAttribute::Table(UPLINK_TABLE));
     route
 }
 
@@ -267,9 +267,9 @@ impl fmt::Display for RouteOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Replace { to, via, .. } => {
-                write!(f, "route replace {to} table {ALIAS_TABLE} nexthop via {via}")
+                write!(f, "route replace {to} table {UPLINK_TABLE} nexthop via {via}")
             }
-            Self::Remove(to) => write!(f, "route del {to} table {ALIAS_TABLE}"),
+            Self::Remove(to) => write!(f, "route del {to} table {UPLINK_TABLE}"),
         }
     }
 }
@@ -291,12 +291,12 @@ mod tests {
     }
 
     #[test]
-    fn subnets_share_rules_that_spare_the_aliases() {
+    fn subnets_share_rules_that_spare_the_nat_addresses() {
         let subnet = |n: u8| (net(&format!("10.32.{n}.0/24")), [169, 254, 192, 2 * n + 1].into());
         let subnets = (0..100).map(subnet).collect();
         let routes = ContainerRoutes { subnets, ..ContainerRoutes::default() };
         let pools = UplinkPools {
-            aliases: vec![net("10.119.0.0/16")],
+            nat_ranges: vec![net("10.119.0.0/16")],
             links: vec![net("169.254.192.0/18")],
         };
         let rules = routes.rules(&pools);

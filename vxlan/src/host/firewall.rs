@@ -10,7 +10,7 @@
 //! | [`firewalld`] | Does the same through a firewalld policy |
 //! | [`ports`] | Evaluates the rules for the cluster ports, and builds commands that open them |
 //! | [`blocks`] | Finds rules that drop all egress, or all traffic to a published port |
-//! | [`missed`] | Finds rules that miss containers without an alias |
+//! | [`missed`] | Finds rules that miss containers without a NAT address |
 //! | [`fine_rules`] | Finds rules that must see every VXLAN packet |
 //! | [`forwarding`] | Confines IP forwarding to weft's networks if only weft needs it |
 
@@ -127,14 +127,14 @@ impl Firewalls {
 
     /// Returns whether a rule defeats routing by the packet mark for IPv4. It either looks up the
     /// route to a packet's source, which may ignore the mark, or overwrites the mark.
-    pub(crate) fn defeats_alias_mark(&self) -> bool {
+    pub(crate) fn defeats_nat_mark(&self) -> bool {
         let admits_ipv4 = |test: &Test| test.key != Key::Family || test.holds(&[NFPROTO_IPV4]);
         let mut tables =
             self.nftables.iter().chain(&self.legacy).filter(|table| table.family != NFPROTO_IPV6);
         tables.any(|table| {
             let rules = table.chains.values().flat_map(|chain| &chain.rules);
             let source_checks = rules.filter(|rule| rule.checks_source);
-            let mark_writes = table.rules_after_alias_mark().filter(|rule| rule.sets_mark);
+            let mark_writes = table.rules_after_nat_mark().filter(|rule| rule.sets_mark);
             source_checks.chain(mark_writes).any(|rule| rule.tests.iter().all(admits_ipv4))
         })
     }

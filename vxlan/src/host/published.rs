@@ -245,7 +245,7 @@ impl PublishedPorts {
         former_targets: &BTreeSet<&SocketAddr>,
         is_local: impl Fn(IpAddr) -> bool + Copy,
     ) -> bool {
-        let Containers { aliases, pools, .. } = &*self.containers;
+        let Containers { nat_ranges, pools, .. } = &*self.containers;
 
         // The entry leads somewhere other than the port's current target.
         let is_weft_target = |to: SocketAddr| {
@@ -256,7 +256,8 @@ impl PublishedPorts {
         }
 
         // A container's outbound flow occupies a published port.
-        let is_from_container = aliases.iter().any(|range| range.contains(&connection.client.ip()));
+        let is_from_container =
+            nat_ranges.iter().any(|range| range.contains(&connection.client.ip()));
         if is_from_container && conntrack::captures_port(connection, ports) {
             return true;
         }

@@ -8,7 +8,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use weft_desired::{Detour, HostRoute, Prefix};
 use weft_model::NetworkId;
 
-use super::aliases::TO_ALIAS;
+use super::nat_addresses::TO_NAT_ADDRESS;
 use crate::{
     Namespace, NetlinkError,
     sys::{
@@ -16,7 +16,7 @@ use crate::{
         netlink::{InHost, Netlink},
         route::{Route, towards},
     },
-    tables::uplink::{ALIAS_TABLE, host_name},
+    tables::uplink::{UPLINK_TABLE, host_name},
 };
 
 /// A packet whose route to look up. No packet is sent.
@@ -104,7 +104,7 @@ impl RouteQuery {
             let protocol = RouteAttribute::IpProtocol(IpProtocol::Udp);
             message.attributes.extend([protocol, RouteAttribute::Dport(port)]);
         } else if to.is_ipv4() {
-            message.attributes.push(RouteAttribute::Mark(TO_ALIAS));
+            message.attributes.push(RouteAttribute::Mark(TO_NAT_ADDRESS));
         }
         (message, to)
     }
@@ -160,7 +160,7 @@ fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
 /// Returns the priority of the first routing rule that another program has placed before the main
 /// table's rule, in the family of `ip`.
 fn first_rule(netlink: &mut Netlink<InHost>, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
-    let others = netlink.rules(family(ip))?.into_iter().filter(|rule| rule.table != ALIAS_TABLE);
+    let others = netlink.rules(family(ip))?.into_iter().filter(|rule| rule.table != UPLINK_TABLE);
     Ok(others
         .map(|rule| rule.priority)
         .filter(|priority| (1..MAIN_PRIORITY).contains(priority))
@@ -168,7 +168,7 @@ fn first_rule(netlink: &mut Netlink<InHost>, ip: IpAddr) -> Result<Option<u32>, 
 }
 
 /// The main table, the local table and weft's own.
-const STANDARD_TABLES: [u32; 3] = [254, 255, ALIAS_TABLE];
+const STANDARD_TABLES: [u32; 3] = [254, 255, UPLINK_TABLE];
 /// The priority of the rule that selects the main table.
 const MAIN_PRIORITY: u32 = 32766;
 

@@ -25,7 +25,7 @@ use crate::{
         route::{EXTERNAL, Route},
     },
     tables::{
-        uplink::{ALIAS_TABLE, HOST_PREFIX, TRANSIT_PREFIX},
+        uplink::{HOST_PREFIX, TRANSIT_PREFIX, UPLINK_TABLE},
         vtep::is_tap,
     },
 };
@@ -390,7 +390,7 @@ impl RoutedRanges {
 
         // Find the destinations of the rules that select another program's table.
         let rules = netlink.rules(AddressFamily::Inet)?.into_iter();
-        let ignored = [libc::RT_TABLE_UNSPEC.into(), libc::RT_TABLE_MAIN.into(), ALIAS_TABLE];
+        let ignored = [libc::RT_TABLE_UNSPEC.into(), libc::RT_TABLE_MAIN.into(), UPLINK_TABLE];
         let ruled = rules.filter(|rule| !ignored.contains(&rule.table)).filter_map(|rule| rule.to);
 
         let is_bridge = |link: &Link| {

@@ -31,7 +31,7 @@ pub(super) fn host() -> HostRules {
         sealed_ports: [6791].into(),
         agent_port: Some(6790),
         uplink_pools: UplinkPools {
-            aliases: vec![
+            nat_ranges: vec![
                 Ipv4Net::new_assert(Ipv4Addr::new(10, 119, 0, 0), 16).into(),
                 Ipv6Net::new_assert(Ipv6Addr::new(0xfd77, 1, 0, 0, 0, 0, 0, 0), 64).into(),
             ],

@@ -15,14 +15,13 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_desired::{AliasStatus, DesiredPlane, HostPublish, HostServicesStatus};
+use weft_desired::{DesiredPlane, HostPublish, HostServicesStatus, NatStatus};
 use weft_model::{Chain, CollectTree as _, Vni};
 
 use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
     fast_path::SharedPrograms,
     host::{
-        aliases::AliasRouting,
         container_routes::ContainerRoutes,
         firewall::{
             Firewalls,
@@ -30,6 +29,7 @@ use crate::{
             forwarding::Resets,
             missed::Hidden,
         },
+        nat_addresses::NatRouting,
         published::{self, Claims, Containers, Proxies, PublishedPorts, Ranges},
         underlay::{self, LinkChanges, UnderlayChanges},
     },
@@ -327,10 +327,10 @@ pub(crate) struct HostKernel {
     guard: watch::Sender<Guard>,
     status: StatusWriter,
     rules: nft::RulesCache,
-    aliases: AliasRouting,
+    nat_routing: NatRouting,
     containers: ContainerRoutes,
-    /// Reports route changes. The aliases are polled only after one, because that takes 256 route
-    /// lookups.
+    /// Reports route changes. The NAT addresses are polled only after one, because that takes 256
+    /// route lookups.
     route_changes: UnderlayChanges,
     published: PublishedPorts,
     /// The VNIs that the host's firewall rules protect.
@@ -371,7 +371,7 @@ impl HostKernel {
             guard,
             status,
             rules: nft::RulesCache::default(),
-            aliases: AliasRouting::default(),
+            nat_routing: NatRouting::default(),
             containers: ContainerRoutes::default(),
             vnis: BTreeSet::new(),
             state: HostState::default(),
@@ -400,7 +400,7 @@ impl HostKernel {
 
         // Install the routes first, because the networks start as soon as the firewall rules exist.
         let routes = self.containers.reconcile(&mut self.netlink, desired);
-        let routing = self.reconcile_aliases(&desired.host);
+        let routing = self.reconcile_nat_routing(&desired.host);
 
         let mut rules = self.reconcile_rules(desired, full_resync);
         let firewalls = read.is_ok().then_some(&self.firewalls);
@@ -432,12 +432,12 @@ impl HostKernel {
         (passes, sysctls)
     }
 
-    /// Installs the packet marks and routing rules for the NAT aliases, together with the routing
+    /// Installs the packet marks and routing rules for the NAT addresses, together with the routing
     /// rules for the host's own connections to containers.
-    fn reconcile_aliases(&mut self, host: &HostRules) -> Pass {
-        self.aliases.container_rules = self.containers.rules(&host.uplink_pools);
-        let is_mark_defeated = self.firewalls.defeats_alias_mark();
-        self.aliases.reconcile(&mut self.nft, &mut self.netlink, host, is_mark_defeated)
+    fn reconcile_nat_routing(&mut self, host: &HostRules) -> Pass {
+        self.nat_routing.container_rules = self.containers.rules(&host.uplink_pools);
+        let is_mark_defeated = self.firewalls.defeats_nat_mark();
+        self.nat_routing.reconcile(&mut self.nft, &mut self.netlink, host, is_mark_defeated)
     }
 
     /// Updates weft's exceptions in the other firewalls if those could be `read`, and reports their
@@ -446,12 +446,12 @@ impl HostKernel {
         let has_uplinks = self.families.contains(&true);
         let hidden = Hidden::of(desired);
         let pools = &desired.host.uplink_pools;
-        // If all egress comes from the alias ranges, give firewalld only those. Each further range
+        // If all egress comes from the NAT ranges, give firewalld only those. Each further range
         // is costly, because firewalld generates rules for every pair of ranges.
-        let sources = if hidden.addresses || pools.aliases.is_empty() {
+        let sources = if hidden.addresses || pools.nat_ranges.is_empty() {
             pools.all().collect()
         } else {
-            pools.aliases.clone()
+            pools.nat_ranges.clone()
         };
         let firewall = match read {
             Ok(()) => self.firewalls.reconcile(&mut self.nft, has_uplinks, &sources),
@@ -463,10 +463,10 @@ impl HostKernel {
 
         let traffic = Traffic::of(desired, &self.outside);
         let blocks = self.firewalls.blocks(traffic, &firewall);
-        let aliases = AliasStatus {
-            range: pools.aliases.first().copied(),
-            ranges: pools.aliases.clone(),
-            is_shared: self.aliases.is_shared && !self.state.has_firewalld,
+        let nat = NatStatus {
+            range: pools.nat_ranges.first().copied(),
+            ranges: pools.nat_ranges.clone(),
+            is_shared: self.nat_routing.is_shared && !self.state.has_firewalld,
             sources: egress_sources(desired).collect(),
             missed_rule: self.firewalls.missed_rule(&hidden),
         };
@@ -474,7 +474,7 @@ impl HostKernel {
             if let Some(blocks) = blocks {
                 status.firewall_blocks = Arc::new(blocks);
             }
-            status.aliases = aliases;
+            status.nat = nat;
             status.tunnel_shortcut_off.clone_from(&self.shortcut.off);
         });
         firewall
@@ -525,7 +525,8 @@ impl HostKernel {
             return true;
         }
         let are_routes_stale = self.route_changes.have_come()
-            && (self.aliases.poll(&mut self.netlink) || self.containers.poll(&mut self.netlink));
+            && (self.nat_routing.poll(&mut self.netlink)
+                || self.containers.poll(&mut self.netlink));
         are_routes_stale || forwarding.is_ok_and(|now| now != self.state.forwarding)
     }
 
@@ -644,8 +645,9 @@ fn ranges(desired: &Desired) -> Ranges {
             v4.into_iter().chain(uplink.v6.map(|pair| IpAddr::V6(pair.network)))
         };
         let blocks = desired.host.uplink_pools.blocks_of(network);
-        let aliases = blocks.into_iter().map(|block| block.net);
-        let mut nets = network.uplink.iter().flat_map(network_ends).map(IpNet::from).chain(aliases);
+        let nat_blocks = blocks.into_iter().map(|block| block.net);
+        let mut nets =
+            network.uplink.iter().flat_map(network_ends).map(IpNet::from).chain(nat_blocks);
         nets.any(|net| targets.range(net.network()..=net.broadcast()).next().is_some())
     };
 
@@ -656,6 +658,6 @@ fn ranges(desired: &Desired) -> Ranges {
     open.map(of_network).collect_tree()
 }
 
-/// The interval at which iptables-legacy, the forwarding sysctls and the route to the aliases are
-/// read.
+/// The interval at which iptables-legacy, the forwarding sysctls and the route to the NAT addresses
+/// are read.
 const POLL: time::Duration = time::Duration::from_secs(2);

@@ -656,10 +656,10 @@ impl NetworkKernel {
             uplink::plan(&wanted, actual)
         });
 
-        // If the network has lost a block of NAT aliases, delete its conntrack entries. A busy UDP
-        // flow would otherwise keep its former alias.
+        // If the network has lost a block of NAT addresses, delete its conntrack entries. A busy
+        // UDP flow would otherwise keep its former NAT address.
         if renumbered && let Err(error) = self.delete_connections(|_| true) {
-            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the conntrack entries of previous aliases");
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the conntrack entries of previous NAT addresses");
         }
 
         self.cache.uplink = pass.errors.is_empty().then_some(wanted);

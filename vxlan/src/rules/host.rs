@@ -2,8 +2,8 @@
 //!
 //! They protect the tunnels between hosts, isolate the networks from each other, and masquerade
 //! egress. Each network reaches the host through an *uplink*, a veth pair whose host end is named
-//! with `HOST_PREFIX`. The host sees its containers under NAT *aliases*. If the host itself joins a
-//! network, that interface is named with `EXPOSED_PREFIX`.
+//! with `HOST_PREFIX`. The host sees its containers under *NAT addresses*. If the host itself joins
+//! a network, that interface is named with `EXPOSED_PREFIX`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +33,7 @@ pub(crate) struct HostState {
     /// Whether another firewall needs conntrack to see tunnel packets.
     pub(crate) tracks_tunnels: bool,
     /// Whether firewalld is running. If so, extra rules are needed, because weft's firewalld policy
-    /// accepts alias source addresses from any interface.
+    /// accepts packets from NAT addresses on any interface.
     pub(crate) has_firewalld: bool,
     pub(crate) forwarding: Confinement,
     pub(crate) egress_sources: EgressSources,
@@ -93,9 +93,9 @@ fn postrouting_chain(host: &HostRules, state: &HostState) -> Chain {
     let pools = &host.uplink_pools;
     let from_uplink = format!("iifname \"{HOST_PREFIX}*\" ");
     for pool in pools.all() {
-        // Masquerade an alias only if it comes from an uplink, because other machines on the LAN
-        // may use the same addresses.
-        let from = if pools.aliases.contains(&pool) { from_uplink.as_str() } else { "" };
+        // Masquerade a NAT address only if it comes from an uplink, because other machines on the
+        // LAN may use the same addresses.
+        let from = if pools.nat_ranges.contains(&pool) { from_uplink.as_str() } else { "" };
         postrouting.push(format!(
             "{} saddr {pool} {from}oifname != \"{HOST_PREFIX}*\" masquerade",
             ip(&pool)
@@ -348,17 +348,17 @@ fn spoofed_source_rules(
     chains: &mut Vec<Chain>,
 ) -> Vec<String> {
     let pools = &host.uplink_pools;
-    let (ipv4_aliases, ipv6_aliases): (Vec<_>, Vec<_>) =
-        pools.aliases.iter().copied().partition(|range| range.addr().is_ipv4());
+    let (ipv4_ranges, ipv6_ranges): (Vec<_>, Vec<_>) =
+        pools.nat_ranges.iter().copied().partition(|range| range.addr().is_ipv4());
 
     let mut drops = Vec::new();
-    for pool in ipv6_aliases.into_iter().chain(pools.links.iter().copied()) {
+    for pool in ipv6_ranges.into_iter().chain(pools.links.iter().copied()) {
         drops.push(format!("{} counter drop", in_range(Side::Source, pool)));
     }
 
-    // Machines on the LAN may use the IPv4 alias range too, so it cannot be dropped outright. Pass
+    // Machines on the LAN may use the IPv4 NAT range too, so it cannot be dropped outright. Pass
     // only what firewalld would accept without weft's policy.
-    if has_firewalld && let Some(range) = ipv4_aliases.first() {
+    if has_firewalld && let Some(range) = ipv4_ranges.first() {
         drops.push(format!("{} jump site", in_range(Side::Source, *range)));
         let known =
             ["ct state established,related return", "ct status dnat return", "counter drop"];
@@ -490,7 +490,7 @@ mod tests {
             agent_port: Some(6790),
             pinned_interface: "wg0".parse().ok(),
             uplink_pools: UplinkPools {
-                aliases: Vec::new(),
+                nat_ranges: Vec::new(),
                 links: vec!["169.254.192.0/18".parse().unwrap()],
             },
         };

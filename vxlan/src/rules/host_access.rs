@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use weft_desired::AliasBlock;
+use weft_desired::NatBlock;
 
 use super::{INET, ip};
 use crate::{
@@ -32,7 +32,7 @@ pub(super) fn replies(network: &OverlayNetwork) -> impl Iterator<Item = String> 
 
 /// Builds two chains. The first accepts the host's direct connections to the endpoints that admit
 /// it, and rejects all others. The second translates the host's address to the gateway's.
-pub(super) fn chains(network: &OverlayNetwork, blocks: &[AliasBlock]) -> [Chain; 2] {
+pub(super) fn chains(network: &OverlayNetwork, blocks: &[NatBlock]) -> [Chain; 2] {
     let mut check = Vec::new();
     let mut translate = Vec::new();
     for (subnet, AddressPair { host: host_end, network: network_end }) in subnet_ends(network) {
@@ -47,9 +47,9 @@ pub(super) fn chains(network: &OverlayNetwork, blocks: &[AliasBlock]) -> [Chain;
 
         // Do not translate the connections of the agent's PROXY-protocol relay, so that local and
         // remote backends see the same source. The relay connects to the network's end of the
-        // uplink. That identifies it only if other clients connect to NAT aliases instead.
-        let has_aliases = blocks.iter().any(|block| block.via == network_end);
-        let except_relay = if has_aliases {
+        // uplink. That identifies it only if other clients connect to NAT addresses instead.
+        let has_nat_addresses = blocks.iter().any(|block| block.via == network_end);
+        let except_relay = if has_nat_addresses {
             format!("ct original {ip} daddr != {network_end} ")
         } else {
             String::new()

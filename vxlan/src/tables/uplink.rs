@@ -2,7 +2,7 @@
 //! routes and sysctls.
 //!
 //! The network's default routes lead to the host's end. The host sees the network's containers
-//! under NAT *aliases*, and routes the network's *block* of those addresses to the other end.
+//! under *NAT addresses*, and routes the network's *block* of those addresses to the other end.
 
 use std::{
     collections::BTreeSet,
@@ -18,7 +18,7 @@ use netlink_packet_route::{
     link::LinkAttribute,
     route::{RouteAttribute, RouteMessage, RouteProtocol},
 };
-use weft_desired::{AliasBlock, UplinkPools};
+use weft_desired::{NatBlock, UplinkPools};
 use weft_model::{CollectTree as _, NetworkId};
 
 use crate::{
@@ -41,8 +41,8 @@ pub(crate) const HOST_PREFIX: &str = "wfu";
 /// The name prefix of transit links in the host's namespace.
 pub(crate) const TRANSIT_PREFIX: &str = "wft";
 
-/// The host's routing table for the blocks of aliases, and for its own containers.
-pub(crate) const ALIAS_TABLE: u32 = 0x7766;
+/// The host's routing table for the blocks of NAT addresses, and for its own containers.
+pub(crate) const UPLINK_TABLE: u32 = 0x7766;
 
 /// The state of a network's uplink: the veth pair that connects it to the host for egress.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -51,11 +51,11 @@ pub(crate) struct UplinkState {
     pub(crate) host_addresses: BTreeSet<Prefix>,
     pub(crate) network_addresses: BTreeSet<Prefix>,
     pub(crate) gateways: BTreeSet<IpAddr>,
-    /// The host's routes to the network's aliases.
-    pub(crate) blocks: BTreeSet<AliasBlock>,
-    /// The routes to the aliases that release 0.3.0 left in the main routing table. They are
-    /// deleted, because they would take the packets for other machines in the alias range.
-    pub(crate) main_blocks: BTreeSet<AliasBlock>,
+    /// The host's routes to the network's NAT addresses.
+    pub(crate) blocks: BTreeSet<NatBlock>,
+    /// The routes to the NAT addresses that release 0.3.0 left in the main routing table. They are
+    /// deleted, because they would take the packets for other machines in the NAT range.
+    pub(crate) main_blocks: BTreeSet<NatBlock>,
     /// The IPv4 sysctls of the host's end.
     settings: Settings,
     /// Whether the host's `::1` can reach the network.
@@ -89,9 +89,9 @@ pub(crate) enum UplinkOp {
     RemoveAddress(Side, Prefix),
     AddGateway(IpAddr),
     RemoveGateway(IpAddr),
-    AddBlock(AliasBlock),
-    RemoveBlock(AliasBlock),
-    RemoveMainBlock(AliasBlock),
+    AddBlock(NatBlock),
+    RemoveBlock(NatBlock),
+    RemoveMainBlock(NatBlock),
     Set(Assign),
     AdmitLoopback,
 }
@@ -193,7 +193,7 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     ops
 }
 
-/// Adds the changes to the host's alias routes and to the network's default routes.
+/// Adds the changes to the host's NAT routes and to the network's default routes.
 fn plan_routes(desired: &UplinkState, actual: &UplinkState, ops: &mut Vec<UplinkOp>) {
     ops.extend(desired.blocks.difference(&actual.blocks).copied().map(UplinkOp::AddBlock));
     ops.extend(actual.blocks.difference(&desired.blocks).copied().map(UplinkOp::RemoveBlock));
@@ -269,10 +269,10 @@ impl KernelTable for KernelUplink<'_> {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             for route in self.host.routes_of(family, Some(host.index))? {
                 let Some((net, via)) = route.destination.zip(route.gateway) else { continue };
-                if route.table == ALIAS_TABLE {
-                    state.blocks.insert(AliasBlock { net, via });
+                if route.table == UPLINK_TABLE {
+                    state.blocks.insert(NatBlock { net, via });
                 } else if route.is_main() && route.header.protocol == MAIN_PROTOCOL {
-                    state.main_blocks.insert(AliasBlock { net, via });
+                    state.main_blocks.insert(NatBlock { net, via });
                 }
             }
         }
@@ -360,14 +360,14 @@ impl KernelUplink<'_> {
     }
 }
 
-/// Builds the host's route to a block of aliases, through the link with `index`.
-fn block_route(index: u32, AliasBlock { net, via }: AliasBlock) -> RouteMessage {
+/// Builds the host's route to a block of NAT addresses, through the link with `index`.
+fn block_route(index: u32, NatBlock { net, via }: NatBlock) -> RouteMessage {
     let mut route = towards(default_route(index, via), net, None);
-    route.attributes.push(RouteAttribute::Table(ALIAS_TABLE));
+    route.attributes.push(RouteAttribute::Table(UPLINK_TABLE));
     route
 }
 
-fn main_block_route(index: u32, AliasBlock { net, via }: AliasBlock) -> RouteMessage {
+fn main_block_route(index: u32, NatBlock { net, via }: NatBlock) -> RouteMessage {
     let mut route = towards(default_route(index, via), net, None);
     route.header.protocol = MAIN_PROTOCOL;
     route
@@ -395,9 +395,9 @@ fn managed_addresses(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
 /// Lets the host connect from 127.0.0.0/8 and receive the replies. The host's rules drop loopback
 /// addresses that come from the network.
 const LOOPBACK: (&str, &str) = ("route_localnet", "1");
-/// The sysctls that let packets from an alias pass the reverse path filter. With `src_valid_mark`,
-/// the check uses the packet's mark and finds the uplink, even if udev makes the filter strict
-/// again. The loose `rp_filter` covers the packets that cannot carry that mark.
+/// The sysctls that let packets from a NAT address pass the reverse path filter. With
+/// `src_valid_mark`, the check uses the packet's mark and finds the uplink, even if udev makes the
+/// filter strict again. The loose `rp_filter` covers the packets that cannot carry that mark.
 const REVERSE_PATH: [(&str, &str); 2] = [("src_valid_mark", "1"), ("rp_filter", "2")];
 /// The protocol number of the routes that release 0.3.0 added to the main table.
 const MAIN_PROTOCOL: RouteProtocol = RouteProtocol::Other(119);
@@ -418,13 +418,13 @@ impl fmt::Display for UplinkOp {
             Self::AddAddress(side, prefix) => write!(f, "addr add {prefix} dev {side}"),
             Self::RemoveAddress(side, prefix) => write!(f, "addr del {prefix} dev {side}"),
             Self::AddGateway(ip) => write!(f, "route replace default via {ip} dev {UPLINK}"),
-            Self::AddBlock(AliasBlock { net, via }) => {
-                write!(f, "route replace {net} via {via} table {ALIAS_TABLE}")
+            Self::AddBlock(NatBlock { net, via }) => {
+                write!(f, "route replace {net} via {via} table {UPLINK_TABLE}")
             }
-            Self::RemoveBlock(AliasBlock { net, via }) => {
-                write!(f, "route del {net} via {via} table {ALIAS_TABLE}")
+            Self::RemoveBlock(NatBlock { net, via }) => {
+                write!(f, "route del {net} via {via} table {UPLINK_TABLE}")
             }
-            Self::RemoveMainBlock(AliasBlock { net, via }) => {
+            Self::RemoveMainBlock(NatBlock { net, via }) => {
                 write!(f, "route del {net} via {via}")
             }
             Self::Set(assign) => assign.fmt(f),
@@ -459,7 +459,7 @@ mod tests {
         let prefix = (0..4u8).prop_map(|n| Prefix { ip: [169, 254, 192, n].into(), len: 31 });
         let prefixes = prop::collection::btree_set(prefix, 0..3);
         let ip = (0..4u8).prop_map(|n| IpAddr::from([169, 254, 192, n]));
-        let block = ip.clone().prop_map(|via| AliasBlock { net: via.into(), via });
+        let block = ip.clone().prop_map(|via| NatBlock { net: via.into(), via });
         let blocks = prop::collection::btree_set(block, 0..3);
         let link = (any::<[bool; 3]>(), 1400..1402u32, prefixes.clone(), prefixes);
         let routes = (prop::option::of(ip), blocks.clone(), blocks, 0..3u8);

@@ -525,7 +525,7 @@ pub(crate) fn node(n: u8) -> NodeId {
 
 fn uplink_pools() -> UplinkPools {
     let links = vec!["169.254.192.0/18".parse().unwrap(), "fd77::/64".parse().unwrap()];
-    UplinkPools { aliases: Vec::new(), links }
+    UplinkPools { nat_ranges: Vec::new(), links }
 }
 
 /// Sends one ping without retries, so that a lost packet fails the test.

@@ -4,7 +4,7 @@ mod pair;
 mod site;
 mod traffic;
 
-mod aliases;
+mod nat_addresses;
 mod cached_flows;
 mod changes;
 mod direct;

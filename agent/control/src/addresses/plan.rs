@@ -1,4 +1,4 @@
-//! Chooses subnets and alias ranges that fit the site, and finds the conflicts that appear later.
+//! Chooses subnets and NAT ranges that fit the site, and finds the conflicts that appear later.
 //!
 //! Every node reports its routes, addresses, DNS servers and container engines' ranges. An
 //! automatic choice takes the candidate with the best [`Fit`] among all of them.
@@ -14,7 +14,7 @@ use ipnet::{IpNet, Ipv4Net};
 use weft_model::{Label, Network, NetworkId, Node, NodeId, Routes, Subnet};
 
 pub(crate) use self::conflicts::check_explicit;
-pub use self::conflicts::{Conflict, alias_conflict, subnet_conflict, twin};
+pub use self::conflicts::{Conflict, nat_conflict, subnet_conflict, twin};
 use crate::{cluster::Cluster, records::publisher::routes::MIN_ROUTE_PREFIX_LEN};
 
 /// The ranges that an automatic choice should avoid.
@@ -78,9 +78,9 @@ impl AddressPlan {
         self.site.extend(ranges.map(|range| (Fit::Taken, range)));
     }
 
-    /// Returns the best range for a host's NAT aliases.
-    pub fn alias_range(&self) -> Option<Ipv4Net> {
-        self.best(ALIAS_RANGES.into_iter())
+    /// Returns the best range for a host's NAT addresses.
+    pub fn nat_range(&self) -> Option<Ipv4Net> {
+        self.best(NAT_RANGES.into_iter())
     }
 
     /// Adds `subnets` to the subnets of existing networks, so that automatic choices avoid them
@@ -249,9 +249,9 @@ const SMALL_PREFIX: u8 = 24;
 /// Half the number of /20 subnets in the first overlay pool.
 const HALF_OF_POOL: usize = 128;
 
-/// The ranges for NAT aliases, in order of preference. The first ones avoid the first choices of
+/// The ranges for NAT addresses, in order of preference. The first ones avoid the first choices of
 /// Docker, Podman, Kubernetes and weft's own subnets.
-const ALIAS_RANGES: [Ipv4Net; 7] = [
+const NAT_RANGES: [Ipv4Net; 7] = [
     net_v4([10, 119, 0], 16),
     net_v4([10, 117, 0], 16),
     net_v4([10, 87, 0], 16),

@@ -2,9 +2,9 @@
 //!
 //! The host forwards a published port to a target, from which the network's load balancer forwards
 //! it to a backend. The rules in the host's forward chain see the target as the destination. It is
-//! normally an alias (an address from the host's NAT range that stands for the container or VIP)
+//! normally a NAT address (an address from the host's range that stands for the container or VIP)
 //! with the container's own port, so that rules written for a Docker bridge still match. If no
-//! alias is available, the target is the network's end of its uplink to the host, with a port
+//! NAT address is available, the target is the network's end of its uplink to the host, with a port
 //! number that is chosen by hashing.
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
     sync::Arc,
 };
 
-use weft_desired::{AliasBlock, Frontend, HostPort, NetworkBalance, Pool, Uplink};
+use weft_desired::{Frontend, HostPort, NatBlock, NetworkBalance, Pool, Uplink};
 use weft_model::{Cidr, Family, Label, Protocol};
 
 /// The backends and settings behind one host port.
@@ -49,15 +49,15 @@ impl PublishedTarget {
 /// ports had before.
 pub(super) struct Addresses<'a> {
     pub(super) uplink: &'a Uplink,
-    pub(super) blocks: &'a [AliasBlock],
+    pub(super) blocks: &'a [NatBlock],
     pub(super) previous_targets: &'a BTreeMap<HostPort, SocketAddr>,
     pub(super) previous_balance: Option<&'a NetworkBalance>,
 }
 
 type Frontends = BTreeMap<Frontend, Arc<Pool>>;
-/// The pool of the port range that uses each alias. An alias can serve only one range for each
-/// protocol, because the data plane uses a single table of backends for all range ports on an
-/// address.
+/// The pool of the port range that uses each NAT address. A NAT address can serve only one range
+/// for each protocol, because the data plane uses a single table of backends for all range ports on
+/// an address.
 type RangePools = BTreeMap<(IpAddr, Protocol), Arc<Pool>>;
 
 impl Addresses<'_> {
@@ -65,8 +65,8 @@ impl Addresses<'_> {
     ///
     /// The host's rules and the network's rules change in separate transactions, so a target that
     /// passed from one port to another would briefly send clients to the wrong backend. A port
-    /// therefore keeps its previous alias, and a new port avoids the alias of a port that has just
-    /// closed.
+    /// therefore keeps its previous NAT address, and a new port avoids the NAT address of a port
+    /// that has just closed.
     pub(super) fn assign(
         &self,
         targets: BTreeMap<HostPort, PublishedTarget>,
@@ -84,7 +84,7 @@ impl Addresses<'_> {
         for (at, mut target) in kept.into_iter().chain(new) {
             // Prefer an address on which the backends' own port number is free.
             let unhashed = self
-                .alias(&at, &target, frontends, &ranges)
+                .nat_address(&at, &target, frontends, &ranges)
                 .or_else(|| self.same_port(&at, &target, frontends, &ranges));
 
             // The ports of a range can share their pool only if they keep their numbers.
@@ -104,16 +104,17 @@ impl Addresses<'_> {
         ports
     }
 
-    /// Returns the port's previous target, if that is still a valid alias.
+    /// Returns the port's previous target, if that is still a valid NAT address.
     fn previous(&self, at: &HostPort, target: &PublishedTarget) -> Option<SocketAddr> {
         let block = self.block(at, target)?;
         let to = *self.previous_targets.get(at)?;
         (block.net.contains(&to.ip()) && to.port() == target.port).then_some(to)
     }
 
-    /// Picks an alias for a port: its previous one, or else the first that no other service has just
-    /// used. The search starts at the alias that corresponds to the container or VIP.
-    fn alias(
+    /// Picks a NAT address for a port: its previous one, or else the first that no other service
+    /// has just used. The search starts at the NAT address that corresponds to the container or
+    /// VIP.
+    fn nat_address(
         &self,
         at: &HostPort,
         target: &PublishedTarget,
@@ -135,9 +136,9 @@ impl Addresses<'_> {
         candidates.find(|to| is_available(*to, at, target, frontends, ranges))
     }
 
-    /// Returns the block of NAT aliases from which the port's target is chosen. Returns `None` for
-    /// a proxied port, because the kernel does not forward it.
-    fn block(&self, at: &HostPort, target: &PublishedTarget) -> Option<AliasBlock> {
+    /// Returns the block of NAT addresses from which the port's target is chosen. Returns `None`
+    /// for a proxied port, because the kernel does not forward it.
+    fn block(&self, at: &HostPort, target: &PublishedTarget) -> Option<NatBlock> {
         if target.proxied {
             return None;
         }

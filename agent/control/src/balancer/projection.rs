@@ -20,7 +20,7 @@ use weft_model::{
 
 use super::port_targets::{Addresses, PublishedTarget, frontend};
 use crate::{
-    addresses::aliases::Aliases,
+    addresses::nat_addresses::NatSettings,
     cluster::{self, BackendState, Cluster, ServiceView, services::choice::Replicas},
     host_context::{HostContext, uplink},
     host_port::host_ports,
@@ -35,7 +35,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct ServicesProjection {
     context: HostContext,
-    aliases: Aliases,
+    nat: NatSettings,
     networks: BTreeMap<NetworkId, DerivedNetwork>,
     /// The last result.
     desired: Option<DesiredServices>,
@@ -92,12 +92,12 @@ impl ServicesProjection {
     /// Creates a projection whose ports keep the targets that they have in `before`.
     pub(crate) fn new(
         context: HostContext,
-        aliases: Aliases,
+        nat: NatSettings,
         before: Option<DesiredServices>,
     ) -> Self {
         Self {
             context,
-            aliases,
+            nat,
             networks: BTreeMap::new(),
             desired: before,
             applied: None,
@@ -141,7 +141,7 @@ impl ServicesProjection {
         let before = self.desired.as_ref();
         let view = View {
             context: self.context,
-            aliases: &self.aliases,
+            nat: &self.nat,
             cluster,
             state,
             before,
@@ -325,7 +325,7 @@ fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
 /// The inputs of one update.
 struct View<'a> {
     context: HostContext,
-    aliases: &'a Aliases,
+    nat: &'a NatSettings,
     cluster: &'a Cluster,
     state: &'a LocalState,
     before: Option<&'a DesiredServices>,
@@ -384,10 +384,8 @@ impl View<'_> {
         let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.net()).collect();
         let addresses = Addresses {
             uplink,
-            blocks: &self.aliases.pools(self.context).blocks(uplink, &subnets),
-            previous_targets: self
-                .before
-                .map_or(&self.aliases.adopted, |before| &before.host.ports),
+            blocks: &self.nat.pools(self.context).blocks(uplink, &subnets),
+            previous_targets: self.before.map_or(&self.nat.adopted, |before| &before.host.ports),
             previous_balance: before.map(Arc::as_ref),
         };
 

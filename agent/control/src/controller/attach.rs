@@ -424,8 +424,8 @@ impl Controller {
 
         let pool = self.config.host.uplink_pool;
         let capacity = uplink_capacity(pool);
-        let alias_capacity =
-            self.aliases.range.map_or(capacity, |range| UplinkPools::capacity(range.into()));
+        let nat_capacity =
+            self.nat.range.map_or(capacity, |range| UplinkPools::capacity(range.into()));
 
         // If a previous identity of this host has left endpoints (orphans) in the kernel, their
         // networks may still use the lowest uplink slots. In that case, start the search in the
@@ -433,7 +433,7 @@ impl Controller {
         let first = if self.state().endpoints.orphans.is_empty() {
             0
         } else {
-            alias_capacity.min(capacity) / 2
+            nat_capacity.min(capacity) / 2
         };
 
         if self.store.state_mut().networks.allocate_uplink(network.id, capacity, first) {

@@ -14,7 +14,7 @@ use super::{
     store::Changes,
 };
 use crate::{
-    addresses::aliases::Aliases,
+    addresses::nat_addresses::NatSettings,
     apply::{Batch, Change},
     cluster::Cluster,
     refusal::Refusal,
@@ -81,7 +81,7 @@ impl DryRun {
 
         let mut core = Controller::restore(
             config,
-            Aliases::default(),
+            NatSettings::default(),
             start,
             Now { unix: now.unix, ..Now::default() },
         )

@@ -21,7 +21,7 @@ use crate::{
     balancer::projection::ServicesProjection,
     cluster::Cluster,
     networks::projection::{desired_network, desired_state},
-    projection::{Acknowledged, Aliases, Kernel, NamesProjection, carried, drained},
+    projection::{Acknowledged, Kernel, NamesProjection, NatSettings, carried, drained},
     records::projection::{RecordGroup, stale_records},
     state::{LocalState, stale::Stale},
 };
@@ -108,14 +108,14 @@ impl PartialEq for Sources {
 impl Outputs {
     /// Creates the outputs of a new agent run. `adopted` lists the networks that already have
     /// endpoints in the kernel.
-    pub(crate) fn new(config: &Config, aliases: Aliases, adopted: BTreeSet<NetworkId>) -> Self {
+    pub(crate) fn new(config: &Config, nat: NatSettings, adopted: BTreeSet<NetworkId>) -> Self {
         let mut names = NamesProjection::new(config.domain.clone());
         names.adopted = adopted;
         Self {
             mode: Mode::Incremental,
             desired: None,
             sources: None,
-            services: ServicesProjection::new(config.host, aliases, None),
+            services: ServicesProjection::new(config.host, nat, None),
             names,
             resolved: None,
             last_pass: Pass { uptime: Duration::ZERO, warming_up: true },
@@ -230,7 +230,7 @@ impl Controller {
         };
         let networks = desired_state(host, cluster, state, *provisional, reusable);
         let mut desired = Desired { services, ..networks };
-        desired.host.uplink_pools = self.aliases.pools(host);
+        desired.host.uplink_pools = self.nat.pools(host);
 
         // Keep the networks whose last container has only just left.
         for id in self.outputs.unused(&desired, self.now.uptime, self.config.keep_unused) {

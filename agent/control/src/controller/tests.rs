@@ -27,7 +27,7 @@ use weft_model::{ClusterView, Key, Liveness, Member, NetworkRecord, NodeId, Reco
 
 use super::{event::KernelResult, *};
 use crate::{
-    addresses::aliases::Aliases,
+    addresses::nat_addresses::NatSettings,
     fixture::{Builder, host_context, network, node_id},
     refusal::Refusal,
     request::{Attach, AttachRequest, Sandbox},
@@ -103,7 +103,7 @@ impl Lab {
             boot: "first".into(),
         };
         let mut node =
-            Controller::restore(config, Aliases::default(), start, Now::default()).unwrap();
+            Controller::restore(config, NatSettings::default(), start, Now::default()).unwrap();
         node.compare_outputs();
         let records = node.records().clone();
         Self {

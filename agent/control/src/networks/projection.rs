@@ -71,7 +71,7 @@ pub(crate) fn desired_state(
             vteps: peers.filter_map(|member| Some(member.node.as_ref()?.vtep)).collect_tree(),
             sealed_ports: context.sealed.into_iter().flat_map(SealedPorts::all).collect_tree(),
             agent_port: cluster.node(context.me).map(|node| node.address.port()),
-            uplink_pools: UplinkPools { aliases: Vec::new(), links: link_pools(context).into() },
+            uplink_pools: UplinkPools { nat_ranges: Vec::new(), links: link_pools(context).into() },
         },
         probed,
         keep_unknown: provisional || !state.endpoints.orphans.is_empty(),

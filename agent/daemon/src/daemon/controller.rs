@@ -6,7 +6,7 @@ use anyhow::Context;
 use ipnet::{IpNet, Ipv4Net};
 use weft_control::{
     Controller, Now, Start,
-    projection::{Aliases, HostContext},
+    projection::{HostContext, NatSettings},
     state::LocalState,
 };
 use weft_model::{CollectTree as _, EndpointId, Node, VtepAddr};
@@ -16,7 +16,7 @@ use super::{Environment, cluster::StoredCluster};
 use crate::{
     control::StateFile,
     encryption::Encryption,
-    host::{alias_range::Choice, clock, orphans},
+    host::{clock, nat_range::Choice, orphans},
     observe::exits::PreviousRun,
 };
 
@@ -48,9 +48,9 @@ pub(super) async fn restore(
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
 
-    let HostRanges { alias_range, link_pool, reserved } = choose_ranges(env, &state, node, stored)?;
+    let HostRanges { nat_range, link_pool, reserved } = choose_ranges(env, &state, node, stored)?;
     node.routes.main.extend(&reserved);
-    let aliases = Aliases { range: alias_range, adopted: published_targets(&env.host) };
+    let nat = NatSettings { range: nat_range, adopted: published_targets(&env.host) };
 
     // If the state is new, any container in the kernel is an orphan: it was attached before this
     // host lost its state directory.
@@ -72,7 +72,7 @@ pub(super) async fn restore(
 
     let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
     let config = core_config(env, encryption, link_pool);
-    let core = Controller::restore(config, aliases, start, now)?;
+    let core = Controller::restore(config, nat, start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
     Ok(Restored { core, file, reconnected, previous, reserved })
 }
@@ -80,14 +80,14 @@ pub(super) async fn restore(
 /// The address ranges that weft uses between the host and the networks' namespaces.
 struct HostRanges {
     /// The addresses that stand for containers and services in the host's firewall.
-    alias_range: Option<Ipv4Net>,
+    nat_range: Option<Ipv4Net>,
     /// The addresses of the uplinks, which are the links from the host to each network.
     link_pool: Ipv4Net,
     /// The ranges that the node advertises as routes, so that no network overlaps them.
     reserved: Vec<IpNet>,
 }
 
-/// Loads or chooses the alias range, and determines what remains of the uplink pool.
+/// Loads or chooses the NAT range, and determines what remains of the uplink pool.
 fn choose_ranges(
     env: &Environment,
     state: &LocalState,
@@ -95,20 +95,20 @@ fn choose_ranges(
     stored: &StoredCluster,
 ) -> anyhow::Result<HostRanges> {
     let pool = env.config.uplink_pool().trunc();
-    // The alias range must not contain a peer's address. The host's routes do not reveal peers that
+    // The NAT range must not contain a peer's address. The host's routes do not reveal peers that
     // are behind the default route, so pass the peers' addresses separately.
     let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
     let explicit_pool = env.config.uplink_pool.is_some().then_some(pool);
-    let alias_choice = Choice::load(&env.config.state_dir, explicit_pool, state, node, seeds)?;
+    let nat_choice = Choice::load(&env.config.state_dir, explicit_pool, state, node, seeds)?;
 
-    // Reserve the alias range. If it is one half of the uplink pool, also reserve the other half,
+    // Reserve the NAT range. If it is one half of the uplink pool, also reserve the other half,
     // from which the uplinks take their own addresses.
-    let link_pool = alias_choice.link_pool(pool);
-    let mut reserved: Vec<_> = alias_choice.range.map(IpNet::V4).into_iter().collect();
+    let link_pool = nat_choice.link_pool(pool);
+    let mut reserved: Vec<_> = nat_choice.range.map(IpNet::V4).into_iter().collect();
     if link_pool != pool {
         reserved.push(IpNet::V4(link_pool));
     }
-    Ok(HostRanges { alias_range: alias_choice.range, link_pool, reserved })
+    Ok(HostRanges { nat_range: nat_choice.range, link_pool, reserved })
 }
 
 fn read_boot_id() -> anyhow::Result<String> {

@@ -60,7 +60,7 @@ pub struct Watcher {
     settings: Option<SharedSettings>,
     /// The tunnel's status, which has the address at which peers see this host.
     tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
-    /// The ranges of the host's aliases and uplinks.
+    /// The ranges of the host's NAT addresses and uplinks.
     reserved: Vec<IpNet>,
 }
 

@@ -64,8 +64,9 @@ async fn project_on_host(
     }
 
     // Report the range from which the containers' connections appear to come on this host.
-    let aliases = api.report.plane.observed().aliases.range;
-    part.source_range = Some(aliases.unwrap_or_else(|| api.diagnosis.config.uplink_pool().into()));
+    let nat_range = api.report.plane.observed().nat.range;
+    part.source_range =
+        Some(nat_range.unwrap_or_else(|| api.diagnosis.config.uplink_pool().into()));
 
     let me = api.report.snapshot().me;
     part.host_file =

@@ -88,7 +88,7 @@ mod tests {
         assert_eq!(serde_json::to_string(&node).unwrap(), GOLDEN);
     }
 
-    /// Release 0.8.0 lists its alias range after the embedded ranges.
+    /// Release 0.8.0 lists its NAT range after the embedded ranges.
     #[test]
     fn order_of_the_kinds_does_not_matter() {
         let read = |text| serde_json::from_str::<Routes>(text).unwrap();

@@ -127,8 +127,9 @@ impl Traffic {
 }
 
 /// Returns a sample source address for each network's egress, as the host sees it, IPv4 before
-/// IPv6. The sample is the NAT alias of the network's gateway, which a rule for a single container
-/// does not match. A network without aliases uses the address of its end of the uplink.
+/// IPv6. The sample is the NAT address of the network's gateway, which a rule for a single
+/// container does not match. A network without NAT addresses uses the address of its end of the
+/// uplink.
 pub(crate) fn egress_sources(desired: &Desired) -> impl Iterator<Item = (NetworkId, IpAddr)> {
     let pools = &desired.host.uplink_pools;
     let networks = desired.networks.values().filter(|network| !network.internal);
@@ -141,10 +142,10 @@ pub(crate) fn egress_sources(desired: &Desired) -> impl Iterator<Item = (Network
             let block = blocks.iter().find(|block| block.via == end);
             let gateway =
                 network.gateways.iter().find(|gateway| gateway.ip.is_ipv4() == end.is_ipv4());
-            let alias = block
+            let nat_address = block
                 .zip(gateway)
                 .and_then(|(block, gateway)| block.starting_at(gateway.ip).next());
-            (network.id, alias.unwrap_or(end))
+            (network.id, nat_address.unwrap_or(end))
         })
     })
 }

@@ -1,10 +1,11 @@
 //! Finds forward rules of other firewalls that would match a container on a Docker bridge, but miss
 //! a weft container.
 //!
-//! The host usually sees a container under a private NAT alias, with the container's real port. A
-//! network without aliases appears under its uplink's address instead, and its published ports are
-//! translated to hashed port numbers. Rules for private ranges or container ports then miss it.
-//! A rule for one [`Bridge`] misses its containers once they have moved to any weft network.
+//! The host usually sees a container under a private NAT address, with the container's real port. A
+//! network without NAT addresses appears under its uplink's address instead, and its published
+//! ports are translated to hashed port numbers. Rules for private ranges or container ports then
+//! miss it. A rule for one [`Bridge`] misses its containers once they have moved to any weft
+//! network.
 
 use std::{
     collections::BTreeSet,
@@ -39,8 +40,9 @@ pub(crate) struct Hidden {
 impl Hidden {
     pub(crate) fn of(desired: &Desired) -> Self {
         let pools = &desired.host.uplink_pools;
-        // A network has one gateway for each address family, and needs a block of aliases for each.
-        let lacks_aliases = desired
+        // A network has one gateway for each address family, and needs a block of NAT addresses for
+        // each.
+        let lacks_nat_addresses = desired
             .networks
             .values()
             .filter(|network| network.uplink.is_some() && !network.internal)
@@ -48,7 +50,7 @@ impl Hidden {
         let is_not_private =
             egress_sources(desired).any(|(_, ip)| matches!(ip, IpAddr::V4(ip) if !ip.is_private()));
 
-        Self { addresses: lacks_aliases, is_not_private, ports: hashed_ports(desired) }
+        Self { addresses: lacks_nat_addresses, is_not_private, ports: hashed_ports(desired) }
     }
 
     /// Names a chain of `table` with a rule that may deny forwarded traffic by a hidden property.
@@ -190,7 +192,7 @@ fn is_dockers(chain: &str) -> bool {
 }
 
 /// Returns the container ports that the host sees as hashed ports. That happens when a published
-/// port is translated to an uplink's address, and not to an alias.
+/// port is translated to an uplink's address, and not to a NAT address.
 fn hashed_ports(desired: &Desired) -> BTreeSet<u16> {
     let link_pools = &desired.host.uplink_pools.links;
     let mut ports = BTreeSet::new();
@@ -211,7 +213,7 @@ fn container_port(desired: &Desired, frontend: &Frontend) -> Option<u16> {
     service.backends.values().next()?.port
 }
 
-/// A typical alias.
+/// A typical NAT address.
 const PRIVATE: [u8; 4] = [10, 119, 0, 2];
 /// A link-local address outside the default `uplink_pool`, so that rules for that pool do not
 /// count.

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use super::ruleset::{
     Chain, Key, MARK, Range, Rule, Table, Test, Verdict, XT_ALTERING, XT_INSPECTING, between,
 };
-use crate::host::aliases::FIRST_MARK_PRIORITY;
+use crate::host::nat_addresses::FIRST_MARK_PRIORITY;
 use crate::sys::nft::{
     self, Netfilter, NetfilterError, Request, Response, attribute, attributes, nested, number,
     text, uapi::*,
@@ -66,7 +66,7 @@ fn decode_chain(table: &Table, body: &[u8]) -> Chain {
     let priority = priority.map(u32::cast_signed);
 
     let precedes_routing = [libc::NF_INET_PRE_ROUTING.cast_unsigned(), NF_INET_LOCAL_OUT];
-    let follows_alias_mark = family != NFPROTO_NETDEV
+    let follows_nat_mark = family != NFPROTO_NETDEV
         && hook.is_some_and(|hook| precedes_routing.contains(&hook))
         && priority >= Some(FIRST_MARK_PRIORITY);
 
@@ -78,7 +78,7 @@ fn decode_chain(table: &Table, body: &[u8]) -> Chain {
                 && table.name != USER_TABLE
         }),
         is_inbound,
-        follows_alias_mark,
+        follows_nat_mark,
         drops: integer(body, NFTA_CHAIN_POLICY) == Some(NF_DROP),
         rules: Vec::new(),
     }

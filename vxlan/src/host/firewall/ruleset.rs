@@ -72,9 +72,9 @@ pub(super) struct Chain {
     /// Whether this base chain sees the packets that the host receives (`true`) or sends (`false`).
     /// `None` if it sees neither.
     pub(super) is_inbound: Option<bool>,
-    /// Whether a base chain runs after weft has marked a packet for an alias, and before it is
+    /// Whether a base chain runs after weft has marked a packet for a NAT address, and before it is
     /// routed.
-    pub(super) follows_alias_mark: bool,
+    pub(super) follows_nat_mark: bool,
     /// Whether the chain's policy is `drop`.
     pub(super) drops: bool,
     pub(super) rules: Vec<Rule>,
@@ -216,8 +216,8 @@ impl Rule {
 
 impl Table {
     /// Returns the rules that can run between weft's marking of a packet and its routing.
-    pub(super) fn rules_after_alias_mark(&self) -> impl Iterator<Item = &Rule> {
-        let bases = self.chains.iter().filter(|(_, chain)| chain.follows_alias_mark);
+    pub(super) fn rules_after_nat_mark(&self) -> impl Iterator<Item = &Rule> {
+        let bases = self.chains.iter().filter(|(_, chain)| chain.follows_nat_mark);
         let mut pending: Vec<_> = bases.map(|(name, _)| name).collect();
         let mut reached = BTreeMap::new();
         while let Some(name) = pending.pop() {

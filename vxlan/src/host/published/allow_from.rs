@@ -20,7 +20,7 @@ use weft_model::{Cidr, CollectTree as _, Family, Protocol};
 use super::{Ports, TABLE};
 use crate::{
     HostRules, NetlinkError,
-    host::{aliases::SITE_CLIENT, underlay},
+    host::{nat_addresses::SITE_CLIENT, underlay},
     services::conntrack::Connection,
     sys::{
         netlink::{InHost, Netlink},
@@ -35,10 +35,11 @@ pub(super) type Restrictions = BTreeMap<HostPort, Vec<Cidr>>;
 /// The addresses with which this host's own containers connect to its published ports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Containers {
-    /// The alias ranges. Listing an alias in `--allow-from` does not admit its container, because
-    /// no other host would see that address.
-    pub(super) aliases: Vec<IpNet>,
-    /// The ranges of the uplinks and aliases, which contain the target of every published port.
+    /// The NAT ranges. Listing a NAT address in `--allow-from` does not admit its container,
+    /// because no other host would see that address.
+    pub(super) nat_ranges: Vec<IpNet>,
+    /// The ranges of the uplinks and NAT addresses, which contain the target of every published
+    /// port.
     pub(super) pools: Vec<IpNet>,
     /// The ranges from which local containers connect: the uplink pools and the subnets of Docker's
     /// gateway bridge.
@@ -52,7 +53,7 @@ impl Containers {
     /// from the kernel.
     pub(crate) fn new(host: &HostRules) -> Self {
         Self {
-            aliases: host.uplink_pools.aliases.clone(),
+            nat_ranges: host.uplink_pools.nat_ranges.clone(),
             pools: host.uplink_pools.all().collect(),
             sources: host.uplink_pools.all().collect(),
             host: host.local.iter().map(|vtep| vtep.ip()).collect_tree(),
@@ -80,7 +81,7 @@ impl Containers {
         let is_listed = |ip| ranges.iter().any(|range| range.contains(ip));
         let is_in = |nets: &[IpNet]| nets.iter().any(|net| net.contains(&client));
 
-        let is_listed_client = is_listed(client) && !is_in(&self.aliases);
+        let is_listed_client = is_listed(client) && !is_in(&self.nat_ranges);
         let is_local_container = is_in(&self.sources) && self.host.contains(&to);
         is_listed_client || (is_local_container && is_listed(to))
     }
@@ -92,7 +93,7 @@ impl Containers {
         let port = to.port();
         let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
 
-        // `SITE_CLIENT` flags another machine whose address happens to be in the alias range. Check
+        // `SITE_CLIENT` flags another machine whose address happens to be in the NAT range. Check
         // such a client as if the host had no containers.
         let none = Self::default();
         let local = if connection.mark & SITE_CLIENT == 0 { self } else { &none };
@@ -138,7 +139,7 @@ impl RestrictedPorts {
     }
 
     /// Returns the rules for local containers. A container passes if it connects to an allowed
-    /// address of the host, or if its source address is allowed and is not an alias.
+    /// address of the host, or if its source address is allowed and is not a NAT address.
     fn container_rules(&self, containers: &Containers) -> Vec<String> {
         let (ip, _) = family_names(self.first.family);
         let is_allowed = |address: &&IpAddr| self.allowed.iter().any(|net| net.contains(*address));
@@ -147,10 +148,10 @@ impl RestrictedPorts {
         let from_unlisted = except(ip, "saddr", &self.allowed);
 
         let mut rules = Vec::new();
-        // Drop aliases explicitly where an allowed range would otherwise admit them.
-        for aliases in &containers.aliases {
-            if self.allowed.iter().any(|net| net.contains(aliases) || aliases.contains(net)) {
-                rules.push(self.drop_rule(&format!("{to_unlisted}{ip} saddr {aliases} ")));
+        // Drop NAT addresses explicitly where an allowed range would otherwise admit them.
+        for nat_range in &containers.nat_ranges {
+            if self.allowed.iter().any(|net| net.contains(nat_range) || nat_range.contains(net)) {
+                rules.push(self.drop_rule(&format!("{to_unlisted}{ip} saddr {nat_range} ")));
             }
         }
         rules.push(self.drop_rule(&format!("{to_unlisted}{from_unlisted}")));
@@ -246,7 +247,7 @@ mod tests {
         let containers = Containers::new(&HostRules {
             local: ["192.0.2.1".parse().unwrap()].into(),
             uplink_pools: UplinkPools {
-                aliases: vec!["10.119.0.0/16".parse().unwrap()],
+                nat_ranges: vec!["10.119.0.0/16".parse().unwrap()],
                 links: vec!["169.254.192.0/18".parse().unwrap()],
             },
             ..HostRules::default()

@@ -80,7 +80,7 @@ fn on_fast_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
 }
 
 async fn build(dir: &Path, is_slow: bool) -> Site {
-    let site = Site::new(dir, Options { is_slow, has_aliases: true }).await;
+    let site = Site::new(dir, Options { is_slow, has_nat_addresses: true }).await;
     serve(2, &site.sandboxes[&2], PLAIN_PORT);
     // Allow reusing a port in `TIME_WAIT`.
     for client in [&site.sandboxes[&1], &site.client] {

@@ -40,7 +40,7 @@ pub(crate) struct Site {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
     pub(crate) is_slow: bool,
-    pub(crate) has_aliases: bool,
+    pub(crate) has_nat_addresses: bool,
 }
 
 /// A published port and its backend containers.
@@ -219,15 +219,18 @@ impl SiteHost {
 
 fn desired(n: u8, options: Options) -> Desired {
     let ranges = |texts: [&str; 2]| texts.map(|text| text.parse().unwrap()).to_vec();
-    let aliases =
-        if options.has_aliases { ranges(["10.119.0.0/16", "fd78::/112"]) } else { Vec::new() };
+    let nat_ranges = if options.has_nat_addresses {
+        ranges(["10.119.0.0/16", "fd78::/112"])
+    } else {
+        Vec::new()
+    };
     let links = ranges(["169.254.192.0/18", "fd77::/64"]);
     Desired {
         networks: [(net(), Arc::new(network(n)))].into(),
         host: HostRules {
             local: [vtep(n)].into(),
             vteps: HOSTS.into_iter().filter(|at| *at != n).map(vtep).collect(),
-            uplink_pools: UplinkPools { aliases, links },
+            uplink_pools: UplinkPools { nat_ranges, links },
             ..HostRules::default()
         },
         ..Desired::default()

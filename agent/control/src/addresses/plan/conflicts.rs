@@ -65,11 +65,11 @@ fn overlapping_main_route(subnet: Subnet, node: &Node) -> Option<IpNet> {
     })
 }
 
-/// Returns a route or an address that conflicts with `range`, the alias range of `node`.
+/// Returns a route or an address that conflicts with `range`, the NAT range of `node`.
 ///
-/// `is_shared` means that the host routes only weft's connections to the aliases. Policy routes,
-/// such as a VPN's, are then no conflict.
-pub fn alias_conflict(
+/// `is_shared` means that the host routes only weft's connections to the NAT addresses. Policy
+/// routes, such as a VPN's, are then no conflict.
+pub fn nat_conflict(
     cluster: &Cluster,
     node: &Node,
     range: IpNet,
@@ -80,7 +80,7 @@ pub fn alias_conflict(
         routes.extend(policy_routes(node));
     }
 
-    // Remove the route to the alias range itself, which is no conflict. If that route is missing,
+    // Remove the route to the NAT range itself, which is no conflict. If that route is missing,
     // ignore all routes: the node has summarised its list, which then also covers addresses that
     // have no route.
     match node.routes.main.iter().position(|route| *route == range) {
@@ -94,16 +94,16 @@ pub fn alias_conflict(
 }
 
 /// Returns a route or address that overlaps `subnet`, so that containers on `node` cannot reach it.
-/// `aliases` are the node's NAT alias ranges, which are ignored.
+/// `nat_ranges` are the node's NAT ranges, which are ignored.
 pub fn subnet_conflict(
     cluster: &Cluster,
     node: &Node,
     subnet: Subnet,
-    aliases: &[IpNet],
+    nat_ranges: &[IpNet],
 ) -> Option<Conflict> {
-    // Ignore the engines' bridges and the aliases, which containers cannot reach in any case.
+    // Ignore the engines' bridges and the NAT addresses, which containers cannot reach in any case.
     let engines = node.routes.engines.iter().copied().map(IpNet::V4);
-    let ignored: Vec<_> = engines.chain(aliases.iter().copied()).collect();
+    let ignored: Vec<_> = engines.chain(nat_ranges.iter().copied()).collect();
     let is_site = |net: IpNet| !ignored.iter().any(|range| range.contains(&net));
 
     let mut routes = node.routes.main.iter().copied().chain(policy_routes(node));

@@ -36,8 +36,8 @@ fn choices_prefer_free_then_summarised_then_pooled_ranges() {
         let cluster = site(ranges).build();
         let [all, own] = [Carriers::All, Carriers::Only(node_id(2))];
         let subnet = |of| AddressPlan::of(&cluster, of).subnet(of, 0).unwrap();
-        let aliases = AddressPlan::of(&cluster, own).alias_range().unwrap();
-        assert_eq!(format!("{} {} {aliases}", subnet(all), subnet(own)), expected, "{ranges:?}");
+        let nat_range = AddressPlan::of(&cluster, own).nat_range().unwrap();
+        assert_eq!(format!("{} {} {nat_range}", subnet(all), subnet(own)), expected, "{ranges:?}");
     }
 }
 
@@ -46,7 +46,7 @@ fn wide_lan_is_taken() {
     for (routes, is_lan) in [(&["10.0.0.0/8"][..], true), (&["10.0.0.0/8", "10.1.2.0/24"], false)] {
         let addresses = vec![[10, 1, 2, 3].into()];
         let cluster = site(routes).change_node(2, |node| node.addresses = addresses).build();
-        let range = AddressPlan::of(&cluster, Carriers::Only(node_id(2))).alias_range().unwrap();
+        let range = AddressPlan::of(&cluster, Carriers::Only(node_id(2))).nat_range().unwrap();
         assert_eq!(range.to_string(), if is_lan { "172.29.0.0/16" } else { "10.119.0.0/16" });
         let refusal = check_explicit("10.32.0.0/20".parse().unwrap(), Carriers::All, &cluster);
         assert_eq!(refusal.is_err(), is_lan);
@@ -54,10 +54,10 @@ fn wide_lan_is_taken() {
 }
 
 #[test]
-fn alias_range_avoids_peers_behind_the_default_route() {
+fn nat_range_avoids_peers_behind_the_default_route() {
     let address = "10.119.0.5:6790".parse().unwrap();
     let cluster = site(&[]).change_node(2, |node| node.address = address).build();
-    let range = AddressPlan::of(&cluster, Carriers::Only(node_id(1))).alias_range();
+    let range = AddressPlan::of(&cluster, Carriers::Only(node_id(1))).nat_range();
     assert_eq!(range, "10.117.0.0/16".parse().ok());
 }
 
@@ -108,7 +108,7 @@ fn only_known_addresses_conflict_with_a_subnet() {
 }
 
 #[test]
-fn vpn_conflicts_only_with_unshared_aliases() {
+fn vpn_conflicts_only_with_unshared_nat_addresses() {
     let range = "10.119.0.0/16";
     for (other, expected) in [
         ("10.0.0.0/8", [false, false]),
@@ -117,8 +117,7 @@ fn vpn_conflicts_only_with_unshared_aliases() {
     ] {
         let cluster = site(&[range, other]).build();
         let node = cluster.node(node_id(2)).unwrap();
-        let conflict =
-            |is_shared| alias_conflict(&cluster, node, range.parse().unwrap(), is_shared);
+        let conflict = |is_shared| nat_conflict(&cluster, node, range.parse().unwrap(), is_shared);
         assert_eq!([false, true].map(|it| conflict(it).is_some()), expected, "{other}");
     }
 }

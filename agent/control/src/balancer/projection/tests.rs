@@ -42,7 +42,7 @@ fn two(network: &Network) -> Builder {
 }
 
 fn project(cluster: &Cluster, state: &LocalState, warming_up: bool) -> DesiredServices {
-    let mut projection = ServicesProjection::new(host_context(), Aliases::default(), None);
+    let mut projection = ServicesProjection::new(host_context(), NatSettings::default(), None);
     projection.update(cluster, state, warming_up, |_| false).clone()
 }
 
@@ -174,9 +174,9 @@ fn ingress_port_reaches_all_backends_via_uplink() {
 }
 
 /// Projects one service for each name and host port in `names`. All have the target port 80.
-fn aliased(
+fn with_nat(
     names: &[(&str, u16)],
-    aliases: &Aliases,
+    nat: &NatSettings,
     before: Option<&DesiredServices>,
 ) -> DesiredServices {
     let app = network(1, "app");
@@ -187,7 +187,7 @@ fn aliased(
         cluster = cluster.service(1, 1, &service);
     }
     let state = state_with(&app, "web", "10.1.0.8");
-    let mut projection = ServicesProjection::new(host_context(), aliases.clone(), before.cloned());
+    let mut projection = ServicesProjection::new(host_context(), nat.clone(), before.cloned());
     projection.update(&cluster.build(), &state, false, |_| false).clone()
 }
 
@@ -196,24 +196,24 @@ fn targets(desired: &DesiredServices) -> Vec<String> {
 }
 
 #[test]
-fn alias_never_passes_from_one_port_to_another() {
+fn nat_address_never_passes_from_one_port_to_another() {
     // The network's block is 10.119.0.6/31, and the three names hash to its first address.
-    let aliases = Aliases { range: "10.119.0.0/26".parse().ok(), ..Aliases::default() };
-    let first = aliased(&[("c", 8083)], &aliases, None);
+    let nat = NatSettings { range: "10.119.0.0/26".parse().ok(), ..NatSettings::default() };
+    let first = with_nat(&[("c", 8083)], &nat, None);
     assert_eq!(targets(&first), ["8083 10.119.0.6:80"]);
-    let both = aliased(&[("a", 8081), ("c", 8083)], &aliases, Some(&first));
+    let both = with_nat(&[("a", 8081), ("c", 8083)], &nat, Some(&first));
     assert_eq!(targets(&both), ["8081 10.119.0.7:80", "8083 10.119.0.6:80"]);
-    let replaced = aliased(&[("a", 8081)], &aliases, Some(&first));
+    let replaced = with_nat(&[("a", 8081)], &nat, Some(&first));
     assert_eq!(targets(&replaced), ["8081 10.119.0.7:80"]);
 
-    let restarted = Aliases { adopted: both.host.ports.clone(), ..aliases };
-    let full = aliased(&[("a", 8081), ("c", 8083), ("e", 8080)], &restarted, None);
+    let restarted = NatSettings { adopted: both.host.ports.clone(), ..nat };
+    let full = with_nat(&[("a", 8081), ("c", 8083), ("e", 8080)], &restarted, None);
     assert_eq!(targets(&full)[1..], targets(&both));
     assert!(targets(&full)[0].starts_with("8080 169.254.192.7:"), "{:?}", targets(&full));
 }
 
 #[test]
-fn container_ports_share_its_alias() {
+fn container_ports_share_its_nat_address() {
     let app = network(1, "app");
     let mut state = state_with(&app, "web", "10.1.0.8");
     let own = |host_port| PublishedPort {
@@ -223,8 +223,8 @@ fn container_ports_share_its_alias() {
         protocol: Protocol::Tcp,
     };
     state.endpoints.by_id.values_mut().for_each(|local| local.ports = vec![own(80), own(8080)]);
-    let aliases = Aliases { range: "10.119.0.0/16".parse().ok(), ..Aliases::default() };
-    let desired = ServicesProjection::new(host_context(), aliases, None)
+    let nat = NatSettings { range: "10.119.0.0/16".parse().ok(), ..NatSettings::default() };
+    let desired = ServicesProjection::new(host_context(), nat, None)
         .update(&two(&app).build(), &state, false, |_| false)
         .clone();
     assert_eq!(targets(&desired), ["80 10.119.3.8:80", "8080 10.119.3.8:80"]);
@@ -298,7 +298,7 @@ fn unchanged_state_reuses_allocation() {
     let cluster = cluster.build();
     let first = project(&cluster, &state, false);
     let mut projection =
-        ServicesProjection::new(host_context(), Aliases::default(), Some(first.clone()));
+        ServicesProjection::new(host_context(), NatSettings::default(), Some(first.clone()));
     let again = projection.update(&cluster, &state, false, |_| false);
     assert!(Arc::ptr_eq(&first.networks[&app.id], &again.networks[&app.id]));
     assert!(Arc::ptr_eq(&first.host, &again.host));
@@ -406,7 +406,7 @@ fn wildcard_port_overlaps_same_family() {
 }
 
 #[test]
-fn range_without_alias_keeps_its_ports_and_one_pool() {
+fn range_without_nat_address_keeps_its_ports_and_one_pool() {
     let app = network(1, "app");
     let mut service = web(&app);
     service.published.push(crate::syntax::publication("7000-7002:80-82").unwrap());

@@ -11,7 +11,7 @@ use super::*;
 use crate::{
     balancer::projection::ServicesProjection,
     fixture::{Builder, endpoint, host_context, network, node_id, state_with},
-    projection::{Aliases, HostContext},
+    projection::{HostContext, NatSettings},
     request::{PublishedPort, ServiceKey},
     services::labels::ServiceLabels,
     state::LocalState,
@@ -91,7 +91,7 @@ fn derive_desired(
     state: &LocalState,
     warming_up: bool,
 ) -> DesiredServices {
-    let mut projection = ServicesProjection::new(context, Aliases::default(), None);
+    let mut projection = ServicesProjection::new(context, NatSettings::default(), None);
     projection.update(cluster, state, warming_up, |_| false).clone()
 }
 
@@ -456,7 +456,7 @@ fn moving_port_has_backends_at_every_step() {
     let start = || moving(&old, &new, "web", &[(PUBLISH, "80")]);
     let before = report(start(), &old, 20, SERVING, CheckResult::Healthy).build();
     let after = drain_both(start(), &old).build();
-    let mut projection = ServicesProjection::new(host_context(), Aliases::default(), None);
+    let mut projection = ServicesProjection::new(host_context(), NatSettings::default(), None);
     let mut update = |cluster: &Cluster, applied: Option<&DesiredServices>| {
         projection.set_applied(applied.map(|applied| Arc::clone(&applied.host)));
         let desired = projection.update(cluster, &local_state(cluster), false, |_| false).clone();

@@ -25,13 +25,13 @@ impl Controller {
         let before = self.outputs.services().cloned();
 
         let mut full = desired_state(host, cluster, state, provisional, |_| None);
-        full.host.uplink_pools = self.aliases.pools(host);
+        full.host.uplink_pools = self.nat.pools(host);
         for network in self.outputs.unused.keys().filter_map(|id| cluster.network(*id)) {
             let unused = desired_network(host, cluster, state, network, provisional);
             full.networks.insert(network.id, unused);
         }
 
-        let mut services = ServicesProjection::new(host, self.aliases.clone(), before);
+        let mut services = ServicesProjection::new(host, self.nat.clone(), before);
         services.set_applied(self.host.data_plane.services.host.applied.clone());
         full.services = services.update(cluster, state, provisional, |_| false).clone();
         assert_eq!(self.outputs.desired.as_deref(), Some(&full), "the desired state is stale");

@@ -86,7 +86,7 @@ impl Hosts {
             boot: "first".into(),
         };
         let now = Now { uptime: Duration::ZERO, unix: self.now };
-        let core = Controller::restore(config, Aliases::default(), start, now).unwrap();
+        let core = Controller::restore(config, NatSettings::default(), start, now).unwrap();
         let member = Arc::new(Member::with_records(me, true, []));
         let records = BTreeMap::new();
         self.running.insert(n, Running { core, started: self.now, records, member });

@@ -582,7 +582,8 @@ fn controller(state: LocalState, peers: PeerCache) -> Controller {
     let start =
         Start { state, peers, node, ports: [].into(), orphans: [].into(), boot: "first".into() };
 
-    let mut core = Controller::restore(config, Aliases::default(), start, Now::default()).unwrap();
+    let mut core =
+        Controller::restore(config, NatSettings::default(), start, Now::default()).unwrap();
     core.compare_outputs();
     core
 }

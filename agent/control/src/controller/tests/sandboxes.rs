@@ -203,7 +203,7 @@ impl Rig {
         };
         let config = Config { seed: [self.requests as u8; 32], ..self.core.config.clone() };
         (self.started, self.results, self.uptime) = (Vec::new(), Vec::new(), Duration::ZERO);
-        self.core = Controller::restore(config, Aliases::default(), start, self.now()).unwrap();
+        self.core = Controller::restore(config, NatSettings::default(), start, self.now()).unwrap();
         self.send(Event::Tick);
         self.report();
     }

@@ -10,7 +10,7 @@ use crate::{
     balancer::projection::ServicesProjection,
     fixture::{Builder, host_context, network, node_id, state_with},
     networks::projection::desired_state,
-    projection::Aliases,
+    projection::NatSettings,
 };
 
 /// Returns the sorted addresses that each DNS name resolves to.
@@ -158,7 +158,7 @@ fn warm_up_resolves_cached_peers_once_applied() {
     assert!(incomplete && held["two"].is_empty() && held["web"].is_empty(), "{held:?}");
 
     let desired = desired_state(host_context(), &built, &state, true, |_| None);
-    let mut balancer = ServicesProjection::new(host_context(), Aliases::default(), None);
+    let mut balancer = ServicesProjection::new(host_context(), NatSettings::default(), None);
     let services = balancer.update(&built, &state, true, |_| false);
     plane.networks.entry(app.id).or_default().in_force.forwarding =
         Some(Arc::clone(&desired.networks[&app.id]));

@@ -94,9 +94,9 @@ impl Diagnosis {
         packets: &str,
         outcome: Outcome,
     ) {
-        // Each container's traffic reaches the host from its own alias address. Put the whole alias
+        // Each container's traffic reaches the host from its own NAT address. Put the whole NAT
         // range in the message, so that the suggested `ip rule` covers all containers.
-        let ranges = self.report.data_plane().observed().aliases.ranges;
+        let ranges = self.report.data_plane().observed().nat.ranges;
         let range = ranges.into_iter().find(|range| range.contains(&from));
         let addresses = range.map_or_else(|| from.to_string(), |range| range.to_string());
 
@@ -125,7 +125,7 @@ impl Diagnosis {
 
     /// Returns this host's uplinks that have an address in the family of `ip`.
     fn uplinks(&self, ip: IpAddr) -> Vec<Uplink> {
-        let sources = self.report.data_plane().observed().aliases.sources.into_iter();
+        let sources = self.report.data_plane().observed().nat.sources.into_iter();
         sources
             .map(|(network, address)| Uplink { network, address })
             .filter(|uplink| uplink.address.is_ipv4() == ip.is_ipv4())

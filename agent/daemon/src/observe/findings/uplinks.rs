@@ -5,17 +5,17 @@ use ipnet::IpNet;
 use weft_api::types::FindingId;
 use weft_control::{
     Snapshot,
-    addresses::plan::{AddressPlan, Carriers, alias_conflict, subnet_conflict, twin},
+    addresses::plan::{AddressPlan, Carriers, nat_conflict, subnet_conflict, twin},
     projection::local_mtu,
 };
-use weft_desired::{AliasStatus, PlaneStatus};
+use weft_desired::{NatStatus, PlaneStatus};
 use weft_model::Network;
 use weft_shell::command;
 
 use crate::findings::{Found, found};
 
 pub(super) fn findings(snapshot: &Snapshot, observed: &PlaneStatus) -> Vec<Found> {
-    let AliasStatus { range, ranges, is_shared, missed_rule, .. } = observed.aliases.clone();
+    let NatStatus { range, ranges, is_shared, missed_rule, .. } = observed.nat.clone();
     let missed = missed_rule.map(|chain| {
         found(
             FindingId::UplinkUnfiltered,
@@ -35,13 +35,13 @@ pub(super) fn findings(snapshot: &Snapshot, observed: &PlaneStatus) -> Vec<Found
     missed.into_iter().chain(overlap).chain(hidden).chain(twins).chain(narrow).collect()
 }
 
-/// Reports a route, a cluster member's address or a local network that overlaps the alias `range`.
+/// Reports a route, a cluster member's address or a local network that overlaps the NAT `range`.
 /// That range has the addresses which stand for containers in the host's firewall.
 fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> {
     let Snapshot { me, cluster, .. } = snapshot;
     let network = with_uplink(snapshot)
         .find(|network| network.pools.iter().any(|pool| pool.subnet.overlaps(range)));
-    let other = match (alias_conflict(cluster, cluster.node(*me)?, range, is_shared), network) {
+    let other = match (nat_conflict(cluster, cluster.node(*me)?, range, is_shared), network) {
         (Some(conflict), _) => conflict.to_string(),
         (None, Some(network)) => format!("network {}", network.name),
         (None, None) => return None,
@@ -60,7 +60,7 @@ fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> 
 
 /// Returns the remedy of moving this host to a free `uplink_pool`.
 fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
-    let pool = AddressPlan::of(cluster, Carriers::Only(*me)).alias_range();
+    let pool = AddressPlan::of(cluster, Carriers::Only(*me)).nat_range();
     let pool = pool.map_or_else(|| "AN UNUSED PRIVATE /16".to_owned(), |pool| pool.to_string());
     format!(
         "adapt any firewall rules for the current range, set `uplink_pool = \"{pool}\"` in the \
@@ -71,7 +71,7 @@ fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
 
 /// Reports a subnet that overlaps addresses in use at the site, which this host's containers on
 /// that network then cannot reach.
-fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Option<Found> {
+fn hides_site(snapshot: &Snapshot, network: &Network, nat_ranges: &[IpNet]) -> Option<Found> {
     let Snapshot { me, cluster, state, .. } = snapshot;
     let has_containers = state.endpoints.of(network.id).next().is_some();
     if network.internal || !has_containers {
@@ -82,7 +82,7 @@ fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Opti
     let name = &network.name;
     let mut subnets = network.pools.iter().map(|pool| pool.subnet);
     let (subnet, conflict) = subnets
-        .find_map(|subnet| Some((subnet, subnet_conflict(cluster, node, subnet, aliases)?)))?;
+        .find_map(|subnet| Some((subnet, subnet_conflict(cluster, node, subnet, nat_ranges)?)))?;
 
     let problem = format!(
         "subnet {subnet} of network {name} overlaps {conflict}, so this host's containers in that \

@@ -9,7 +9,7 @@ use std::{
 use weft_control::{
     Config, Controller, Effect, Event, KernelResult, KernelWork, Now, Snapshot, Start,
     fixture::{Builder, host_context, node_id},
-    projection::Aliases,
+    projection::NatSettings,
     refusal::Refusal,
     request::{Answer, RequestId},
     state::LocalState,
@@ -71,7 +71,7 @@ impl Agent {
         };
 
         let now = Now { uptime: Duration::ZERO, unix: EPOCH + started.as_secs() };
-        let controller = Controller::restore(config, Aliases::default(), start, now).unwrap();
+        let controller = Controller::restore(config, NatSettings::default(), start, now).unwrap();
         let seed = u64::from_le_bytes(*seed.first_chunk().unwrap());
         let driver =
             RunningDriver::start(Arc::clone(&host.registry), controller.snapshot(), started, seed);

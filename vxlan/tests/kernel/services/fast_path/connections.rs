@@ -80,7 +80,7 @@ fn removed_backend_keeps_its_connections_until_it_is_gone() {
 fn connections_survive_a_crash_and_a_start_without_the_fast_path() {
     on_fast_site(async |site| {
         let mut connection = open_cached(&site, Route::Vip, false);
-        let host = site.hosts[&1].supersede(Options { is_slow: true, has_aliases: true });
+        let host = site.hosts[&1].supersede(Options { is_slow: true, has_nat_addresses: true });
         host.carries_network().await;
         assert!(conntrack_entry(&host, &connection).contains("ESTABLISHED"));
         assert_eq!(connection.echo(100_000), Ok(true));

@@ -1,7 +1,8 @@
-//! Aliases: the addresses under which a host's namespace sees containers and services.
+//! The NAT addresses under which a host's namespace sees containers and services. The manual calls
+//! them NAT aliases.
 //!
 //! Networks may overlap, so their own addresses cannot appear in the host's namespace. Each uplink
-//! gets a block of the host's alias range instead. The core and the data plane both derive the block
+//! gets a block of the host's NAT range instead. The core and the data plane both derive the block
 //! from the uplink's position in its pool, so it needs no state of its own.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,9 +11,9 @@ use ipnet::IpNet;
 
 use crate::{OverlayNetwork, Uplink, UplinkPools};
 
-/// The aliases of one network in one address family.
+/// The NAT addresses of one network in one address family.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct AliasBlock {
+pub struct NatBlock {
     pub net: IpNet,
     /// The network's end of the uplink, to which the host routes the block.
     pub via: IpAddr,
@@ -20,7 +21,7 @@ pub struct AliasBlock {
 
 impl UplinkPools {
     /// Returns the blocks of `network`.
-    pub fn blocks_of(&self, network: &OverlayNetwork) -> Vec<AliasBlock> {
+    pub fn blocks_of(&self, network: &OverlayNetwork) -> Vec<NatBlock> {
         let Some(uplink) = &network.uplink else { return Vec::new() };
         if network.internal {
             return Vec::new();
@@ -32,8 +33,8 @@ impl UplinkPools {
 
     /// Returns the blocks of the network with `uplink` and `subnets`. A family has none if its
     /// range is exhausted, or if the block would overlap a subnet.
-    pub fn blocks(&self, uplink: &Uplink, subnets: &[IpNet]) -> Vec<AliasBlock> {
-        let is_usable = |block: &AliasBlock| {
+    pub fn blocks(&self, uplink: &Uplink, subnets: &[IpNet]) -> Vec<NatBlock> {
+        let is_usable = |block: &NatBlock| {
             !subnets.iter().any(|subnet| subnet.contains(&block.net) || block.net.contains(subnet))
         };
 
@@ -43,10 +44,10 @@ impl UplinkPools {
     }
 
     /// Returns the block of the uplink whose network end is `via`. The Nth address pair of the link pool
-    /// gets the Nth block of the alias range. Returns `None` if there is no such block.
-    fn block_via(&self, via: IpAddr) -> Option<AliasBlock> {
+    /// gets the Nth block of the NAT range. Returns `None` if there is no such block.
+    fn block_via(&self, via: IpAddr) -> Option<NatBlock> {
         let is_same_family = |range: &IpNet| range.addr().is_ipv4() == via.is_ipv4();
-        let range = self.aliases.iter().copied().find(is_same_family)?;
+        let range = self.nat_ranges.iter().copied().find(is_same_family)?;
         let links = self.links.iter().copied().find(is_same_family)?;
 
         let position = bits(via).checked_sub(bits(links.network()))?;
@@ -58,18 +59,18 @@ impl UplinkPools {
         let host_bits = block_bits(range);
         let first = with_bits(via, bits(range.network()) + (slot << host_bits));
         let net = IpNet::new(first, range.max_prefix_len() - host_bits).ok()?;
-        Some(AliasBlock { net, via })
+        Some(NatBlock { net, via })
     }
 
-    /// Returns the number of blocks in the alias range `range`.
+    /// Returns the number of blocks in the NAT range `range`.
     pub fn capacity(range: IpNet) -> u16 {
         1 << (range.max_prefix_len() - range.prefix_len() - block_bits(range))
     }
 }
 
-impl AliasBlock {
+impl NatBlock {
     /// Iterates over the block's addresses, starting with the one that has the low bits of `ip`.
-    /// The first address is therefore the alias of a container with the address `ip`.
+    /// The first address is therefore the NAT address of a container with the address `ip`.
     pub fn starting_at(self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
         let first = bits(self.net.network());
         let mask = bits(self.net.hostmask());
@@ -125,16 +126,16 @@ mod tests {
     }
 
     #[test]
-    fn alias_keeps_low_bits_and_wraps() {
+    fn nat_address_keeps_low_bits_and_wraps() {
         let block = block("10.119.0.0/16", 3, "10.32.0.0/20").unwrap();
         let all: Vec<_> = block.starting_at([10, 32, 9, 255].into()).collect();
         assert_eq!(all[..2], [IpAddr::from([10, 119, 3, 255]), [10, 119, 3, 0].into()]);
         assert_eq!(all.len(), 256);
     }
 
-    fn block(range: &str, slot: u32, subnet: &str) -> Option<AliasBlock> {
+    fn block(range: &str, slot: u32, subnet: &str) -> Option<NatBlock> {
         let pools = UplinkPools {
-            aliases: vec![range.parse().unwrap()],
+            nat_ranges: vec![range.parse().unwrap()],
             links: vec!["169.254.192.0/18".parse().unwrap()],
         };
         let host = Ipv4Addr::new(169, 254, 192, 0).to_bits() + 2 * slot;

@@ -1,8 +1,8 @@
-//! The host's `inet weft-aliases` table, which marks the packets that go to an IPv4 alias.
+//! The host's `inet weft-aliases` table, which marks the packets that go to an IPv4 NAT address.
 //!
-//! An alias is the address under which the host sees a container or service behind a network's
+//! A NAT address is the address under which the host sees a container or service behind a network's
 //! uplink. Other machines on the LAN or a VPN (the *site*) may use addresses in the same range, so
-//! the host routes a packet to an uplink only if it has the packet mark [`TO_ALIAS`].
+//! the host routes a packet to an uplink only if it has the packet mark [`TO_NAT_ADDRESS`].
 //!
 //! The rules flag the site's connections in their conntrack mark, and treat every unflagged
 //! connection as weft's. A weft connection that is older than the table therefore keeps working.
@@ -17,19 +17,20 @@ use crate::{
 
 pub(super) const TABLE: Table = Table::inet("weft-aliases");
 
-/// The packet mark bit that selects the routes to the aliases.
-pub(crate) const TO_ALIAS: u32 = 0x1000_0000;
-/// The conntrack mark bit of a connection whose client is in the range, but is no alias.
+/// The packet mark bit that selects the routes to the NAT addresses.
+pub(crate) const TO_NAT_ADDRESS: u32 = 0x1000_0000;
+/// The conntrack mark bit of a connection whose client is in the range, but is no NAT address.
 pub(crate) const SITE_CLIENT: u32 = 0x0200_0000;
 /// The conntrack mark bit of a connection that another program has translated into the range.
 const SITE_SERVER: u32 = 0x8000_0000;
-/// The conntrack mark bit of a connection whose first packet got [`TO_ALIAS`] from another program.
+/// The conntrack mark bit of a connection whose first packet got [`TO_NAT_ADDRESS`] from another
+/// program.
 const PREMARKED: u32 = 0x0100_0000;
 
-/// The priority of the earliest chain that sets [`TO_ALIAS`].
+/// The priority of the earliest chain that sets [`TO_NAT_ADDRESS`].
 pub(crate) const FIRST_MARK_PRIORITY: i32 = -110;
 
-/// Builds the table for the IPv4 alias range `range`. It sets [`TO_ALIAS`] before a packet is
+/// Builds the table for the IPv4 NAT range `range`. It sets [`TO_NAT_ADDRESS`] before a packet is
 /// routed, and clears it afterwards.
 ///
 /// Set `hides_mark` if the mark would break another program's routing rule. Received packets then
@@ -134,11 +135,11 @@ fn to_range_rules(range: IpNet) -> Vec<String> {
     ]
 }
 
-/// Marks the packets from an alias, because the reverse path filter finds the route to their source
-/// only with the mark. A new connection that is not from an uplink is flagged as the site's.
+/// Marks the packets from a NAT address, because the reverse path filter finds the route to their
+/// source only with the mark. A new connection that is not from an uplink is flagged as the site's.
 fn from_range_rules() -> Vec<String> {
     let from_uplink = format!("iifname \"{HOST_PREFIX}*\" meta mark 0");
-    vec![format!("{from_uplink} meta mark set {TO_ALIAS:#x} accept"), flag_site_client()]
+    vec![format!("{from_uplink} meta mark set {TO_NAT_ADDRESS:#x} accept"), flag_site_client()]
 }
 
 /// Builds the rules for the host's untracked packets to the range. Tunnel packets stay unmarked,
@@ -153,14 +154,14 @@ fn untracked_rules(host: &HostRules) -> Vec<String> {
 /// Builds the chains that set the mark before those of `weft-publish`, and clear it after them.
 ///
 /// The first packet of every connection gets the mark. If `weft-publish` translates the packet to
-/// an alias, the kernel skips the later NAT chains, so the mark stays. Otherwise the later chain
-/// clears the mark, unless another program had set the same bit before ([`PREMARKED`]).
+/// a NAT address, the kernel skips the later NAT chains, so the mark stays. Otherwise the later
+/// chain clears the mark, unless another program had set the same bit before ([`PREMARKED`]).
 fn around_published_ports() -> [Chain; 4] {
     let mark = set_mark();
     let unmark = clear_mark();
     let before = vec![
         // Remember whether the packet already has the bit, and then set it.
-        format!("meta nfproto ipv4 meta mark & {TO_ALIAS:#x} != 0 {}", flag(PREMARKED)),
+        format!("meta nfproto ipv4 meta mark & {TO_NAT_ADDRESS:#x} != 0 {}", flag(PREMARKED)),
         format!("meta nfproto ipv4 {mark}"),
     ];
     let after = vec![
@@ -191,11 +192,11 @@ fn around_published_ports() -> [Chain; 4] {
 }
 
 fn set_mark() -> String {
-    format!("meta mark set meta mark | {TO_ALIAS:#x}")
+    format!("meta mark set meta mark | {TO_NAT_ADDRESS:#x}")
 }
 
 fn clear_mark() -> String {
-    format!("meta mark set meta mark & {:#x}", !TO_ALIAS)
+    format!("meta mark set meta mark & {:#x}", !TO_NAT_ADDRESS)
 }
 
 /// Returns the rule that sets [`SITE_CLIENT`] on a new connection that did not come from an uplink.
@@ -204,10 +205,10 @@ fn flag_site_client() -> String {
 }
 
 /// Returns the rule that sets [`SITE_SERVER`] on a new connection that was translated without
-/// [`TO_ALIAS`], and so not by weft.
+/// [`TO_NAT_ADDRESS`], and so not by weft.
 fn flag_site_server() -> String {
     format!(
-        "ct status & (dnat | confirmed) == dnat meta mark & {TO_ALIAS:#x} == 0 {}",
+        "ct status & (dnat | confirmed) == dnat meta mark & {TO_NAT_ADDRESS:#x} == 0 {}",
         flag(SITE_SERVER)
     )
 }

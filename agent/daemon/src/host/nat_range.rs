@@ -1,4 +1,4 @@
-//! Chooses the range of alias addresses, which represent containers and services in the host's
+//! Chooses the range of NAT addresses, which represent containers and services in the host's
 //! firewall.
 //!
 //! Operators write rules for that range, so the choice is persisted. It changes only when the
@@ -18,7 +18,7 @@ use weft_storage::StateFile;
 pub(crate) struct Choice {
     /// The `uplink_pool` setting for which the choice was made.
     uplink_pool: Option<Ipv4Net>,
-    /// The alias range. `None` disables aliases, so that the firewall sees the uplinks' own
+    /// The NAT range. `None` disables NAT addresses, so that the firewall sees the uplinks' own
     /// addresses, as in release 0.2.0.
     pub(crate) range: Option<Ipv4Net>,
 }
@@ -43,7 +43,7 @@ impl Choice {
         let has_run = state.boot.is_some() || !state.networks.uplinks.is_empty();
         let mut plan = AddressPlan::new([node].into_iter(), state.networks.by_id.values());
         plan.avoid(others);
-        let choice = Self::new(setting, stored, has_run, || plan.alias_range());
+        let choice = Self::new(setting, stored, has_run, || plan.nat_range());
 
         if stored != Some(choice) {
             file.write(&choice).with_context(|| format!("cannot write {path}"))?;
@@ -62,9 +62,9 @@ impl Choice {
     ) -> Self {
         let range = match (stored, setting) {
             (Some(stored), _) if stored.uplink_pool == setting => stored.range,
-            // An agent has run here but stored no choice, so it was a release without aliases. Keep
-            // them off, because the operator's firewall rules may match the addresses and ports
-            // that the earlier release used.
+            // An agent has run here but stored no choice, so it was a release without NAT
+            // addresses. Keep them off, because the operator's firewall rules may match the
+            // addresses and ports that the earlier release used.
             (None, _) if has_run => None,
             (_, Some(pool)) => halves(pool).map(|(_, upper)| upper),
             (_, None) => free(),
@@ -81,7 +81,7 @@ impl Choice {
     }
 }
 
-/// Splits `pool`, unless it is too small to be shared by uplinks and aliases.
+/// Splits `pool`, unless it is too small to be shared by uplinks and NAT addresses.
 fn halves(pool: Ipv4Net) -> Option<(Ipv4Net, Ipv4Net)> {
     if pool.prefix_len() > 26 {
         return None;
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_pool_holds_links_and_aliases() {
+    fn explicit_pool_holds_links_and_nat_addresses() {
         let split = |pool: &str| {
             let choice = Choice::new(net(pool), None, false, || None);
             (Some(choice.link_pool(pool.parse().unwrap())), choice.range)

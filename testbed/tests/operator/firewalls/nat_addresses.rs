@@ -16,7 +16,7 @@ use weft_testbed::{By, Echo, Host, Lab, Stop, eventually, in_network_namespace};
 use super::scene::{Outside, TIMEOUT, blocked, connect, listen};
 
 #[test]
-fn forward_chain_sees_alias_and_container_port() -> anyhow::Result<()> {
+fn forward_chain_sees_nat_address_and_container_port() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let (host, outside) = (lab.host(1), Outside::start(&lab)?);
     let mut servers = Vec::new();
@@ -65,7 +65,7 @@ fn forward_chain_sees_alias_and_container_port() -> anyhow::Result<()> {
 }
 
 #[test]
-fn aliases_do_not_depend_on_the_sites_routing() -> anyhow::Result<()> {
+fn nat_addresses_do_not_depend_on_the_sites_routing() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let (host, outside) = (lab.host(1), lab.underlay_namespace());
     lab.create_network("app --subnet 192.168.100.0/24")?;
@@ -163,14 +163,15 @@ fn local_clients_have_the_gateways_address() -> anyhow::Result<()> {
 }
 
 #[test]
-fn containers_that_share_an_alias_stay_apart() -> anyhow::Result<()> {
+fn containers_that_share_a_nat_address_stay_apart() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let (host, outside) = (lab.host(1), lab.underlay_namespace());
     ensure!(lab.create_network("app")?.subnets == ["10.32.0.0/20"]);
     serve_echo(&outside)?;
     let server = SocketAddr::from((lab.router(), 80));
     let mut all = Vec::new();
-    // The last byte selects the alias. The last three get a block's ends and the gateway's alias.
+    // The last byte selects the NAT address. The last three get a block's ends and the gateway's
+    // NAT address.
     for (port, ip) in (8081..).zip(["0.7", "1.7", "2.0", "2.255", "3.1"]) {
         let container = host.container(&format!("c{port}"))?;
         container.attach("app", &format!("--ip 10.32.{ip} -p {port}:80"))?;

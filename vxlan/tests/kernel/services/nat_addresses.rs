@@ -1,4 +1,4 @@
-//! Tests of the routing to NAT aliases, on a host with other programs' marks and routes.
+//! Tests of the routing to NAT addresses, on a host with other programs' marks and routes.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -14,9 +14,9 @@ use crate::services::{
 };
 
 #[test]
-fn aliases_work_with_foreign_marks_and_routes() {
+fn nat_addresses_work_with_foreign_marks_and_routes() {
     run_isolated(runtime_builder(), async |dir: PathBuf| {
-        let site = Site::new(&dir, Options { is_slow: true, has_aliases: true }).await;
+        let site = Site::new(&dir, Options { is_slow: true, has_nat_addresses: true }).await;
         let (host, own) = (&site.hosts[&1].namespace, addresses(1)[0]);
         site.open(&[PublishedPort::new(8080, &[1])]).await;
         serve(0, host, 9000);

@@ -1,8 +1,9 @@
-//! Routes weft's own connections to the NAT aliases, whatever else the host routes to their range.
+//! Routes weft's own connections to the NAT addresses, whatever else the host routes to their
+//! range.
 //!
-//! An alias is the address under which the host sees a container or service. Each network's uplink
-//! has a block of aliases, and the routes to these blocks are in weft's own routing table. One
-//! `ip rule` for each family selects that table, ahead of the rules of any VPN.
+//! A NAT address is the address under which the host sees a container or service. Each network's
+//! uplink has a block of NAT addresses, and the routes to these blocks are in weft's own routing
+//! table. One `ip rule` for each family selects that table, ahead of the rules of any VPN.
 //!
 //! Machines on the LAN or a VPN may use the IPv4 range too. Where possible, the range is *shared*
 //! with them: the IPv4 rule then applies only to packets that [`marks`] has marked. The IPv6 range
@@ -19,7 +20,7 @@ use netlink_packet_route::{
     rule::{RuleAttribute, RuleFlags, RuleMessage},
 };
 
-pub(crate) use self::marks::{FIRST_MARK_PRIORITY, SITE_CLIENT, TO_ALIAS};
+pub(crate) use self::marks::{FIRST_MARK_PRIORITY, SITE_CLIENT, TO_NAT_ADDRESS};
 use crate::{
     HostRules, Table,
     sys::{
@@ -30,12 +31,12 @@ use crate::{
         route::towards,
         rule::Rule,
     },
-    tables::uplink::ALIAS_TABLE,
+    tables::uplink::UPLINK_TABLE,
 };
 
-/// The marks and routing rules of the host's aliases.
+/// The marks and routing rules of the host's NAT addresses.
 #[derive(Debug, Default)]
-pub(crate) struct AliasRouting {
+pub(crate) struct NatRouting {
     known: RulesCache,
     ranges: Vec<IpNet>,
     /// Whether the marks are loaded, and no other program's rules conflict with them.
@@ -45,12 +46,12 @@ pub(crate) struct AliasRouting {
     /// Whether the host's other traffic to the IPv4 range takes its usual route.
     pub(crate) is_shared: bool,
     /// The routing rules for the host's own connections to containers, whose routes share the
-    /// aliases' table. These rules are installed at the same priority as the aliases' rule.
+    /// uplinks' table. These rules are installed at the same priority as the NAT range's rule.
     pub(crate) container_rules: BTreeSet<Rule>,
 }
 
-impl AliasRouting {
-    /// Installs the packet marking rules and routing rules for the alias ranges of `host`. Set
+impl NatRouting {
+    /// Installs the packet marking rules and routing rules for the NAT ranges of `host`. Set
     /// `is_mark_defeated` if another firewall ignores or overwrites the mark. The routing rules
     /// then also match unmarked packets.
     pub(crate) fn reconcile(
@@ -60,7 +61,7 @@ impl AliasRouting {
         host: &HostRules,
         is_mark_defeated: bool,
     ) -> Pass {
-        self.ranges.clone_from(&host.uplink_pools.aliases);
+        self.ranges.clone_from(&host.uplink_pools.nat_ranges);
         // Hide the mark from routing if it would break another program's routing rule. A read error
         // is ignored here, because the second read below reports it.
         let rules = netlink.rule_messages(AddressFamily::Inet);
@@ -111,8 +112,8 @@ impl AliasRouting {
                 Err(_) => return (self.is_shared, self.gap),
                 Ok(None) => return (false, Some(probe)),
                 // weft's own route now hides the known gap, so assume that the gap is still there.
-                Ok(Some(ALIAS_TABLE)) if self.gap == Some(probe) => return (false, self.gap),
-                Ok(Some(table)) => has_route |= table != ALIAS_TABLE,
+                Ok(Some(UPLINK_TABLE)) if self.gap == Some(probe) => return (false, self.gap),
+                Ok(Some(table)) => has_route |= table != UPLINK_TABLE,
             }
         }
         (has_route, None)
@@ -130,14 +131,13 @@ fn table_towards(netlink: &mut Netlink<InHost>, to: IpNet) -> Result<Option<u32>
     Ok(netlink.look_up(request)?.map(|route| route.table))
 }
 
-/// Returns whether `rule` is another program's, and stops matching once a packet has [`TO_ALIAS`].
-/// With `src_valid_mark`, the reverse path filter would then drop the packet.
+/// Returns whether `rule` is another program's, and stops matching once a packet has
+/// [`TO_NAT_ADDRESS`]. With `src_valid_mark`, the reverse path filter would then drop the packet.
 fn compares_mark(rule: &RuleMessage) -> bool {
-    let covers =
-        |attribute: &_| matches!(attribute, RuleAttribute::FwMask(mask) if mask & TO_ALIAS != 0);
+    let covers = |attribute: &_| matches!(attribute, RuleAttribute::FwMask(mask) if mask & TO_NAT_ADDRESS != 0);
     rule.attributes.iter().any(covers)
         && !rule.header.flags.contains(RuleFlags::Invert)
-        && !rule.attributes.contains(&RuleAttribute::Table(ALIAS_TABLE))
+        && !rule.attributes.contains(&RuleAttribute::Table(UPLINK_TABLE))
 }
 
 /// The routing rules of each family.
@@ -150,7 +150,7 @@ enum RuleOp {
 }
 
 /// Plans the `ip rule` changes that place weft's rules directly before those of other programs.
-/// weft has one rule for each alias range in `ranges`, followed by `container_rules`.
+/// weft has one rule for each NAT range in `ranges`, followed by `container_rules`.
 ///
 /// No fixed priority would keep weft first, because the kernel inserts a rule without a priority,
 /// such as wg-quick's, before the first existing rule. A very low number would also overtake the
@@ -164,14 +164,20 @@ fn plan(
     let mut ops = Vec::new();
     for (rule_family, rules) in actual {
         let (installed, foreign): (BTreeSet<Rule>, BTreeSet<Rule>) =
-            rules.iter().partition(|rule| rule.table == ALIAS_TABLE);
+            rules.iter().partition(|rule| rule.table == UPLINK_TABLE);
 
         // If the IPv4 range is shared, only packets that weft has marked may match.
-        let mark = if is_shared && *rule_family == AddressFamily::Inet { TO_ALIAS } else { 0 };
+        let mark =
+            if is_shared && *rule_family == AddressFamily::Inet { TO_NAT_ADDRESS } else { 0 };
         let wanted: Vec<Rule> = match priority_before(&foreign) {
             Some(priority) => ranges
                 .iter()
-                .map(|range| Rule { to: Some(*range), mark, table: ALIAS_TABLE, ..Rule::default() })
+                .map(|range| Rule {
+                    to: Some(*range),
+                    mark,
+                    table: UPLINK_TABLE,
+                    ..Rule::default()
+                })
                 .chain(container_rules.iter().copied())
                 .filter(|rule| rule.to.is_some_and(|to| family(to.addr()) == *rule_family))
                 .map(|rule| Rule { priority, ..rule })
@@ -237,13 +243,13 @@ mod tests {
         let range: IpNet = "10.119.0.0/16".parse().unwrap();
         let other = |priority| Rule { priority, table: 254, ..Rule::default() };
         let own =
-            |priority, mark| Rule { to: Some(range), mark, table: ALIAS_TABLE, ..other(priority) };
+            |priority, mark| Rule { to: Some(range), mark, table: UPLINK_TABLE, ..other(priority) };
         let ops = |ranges: &[IpNet], rules: &[Rule]| {
             let rules = [&[other(0), other(32766)], rules].concat();
             let found = [(AddressFamily::Inet, rules), (AddressFamily::Inet6, Vec::new())];
             plan(ranges, true, &BTreeSet::new(), &found)
         };
-        let (usual, early) = (own(32765, TO_ALIAS), own(5269, TO_ALIAS));
+        let (usual, early) = (own(32765, TO_NAT_ADDRESS), own(5269, TO_NAT_ADDRESS));
         let ipv6 = "fd00::/64".parse().unwrap();
         assert_eq!(ops(&[range, ipv6], &[]), [RuleOp::Add(usual)]);
         assert_eq!(ops(&[range], &[usual]), []);

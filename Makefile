@@ -112,6 +112,7 @@ check-links:
 check-scripts:
 	.ci/lint-scripts
 
+# Cargo's unused_dependencies lint cannot replace cargo-machete, because it skips dev-dependencies.
 check-rules:
 	.ci/walls
 	target/tools/bin/cargo-machete --with-metadata --skip-target-dir

@@ -457,7 +457,7 @@ impl IdentityError {
 }
 
 /// Fails if `state_dir` already holds an identity. The error names the existing node and cluster.
-pub(crate) fn refuse_existing(state_dir: &Path) -> Result<(), IdentityError> {
+pub fn refuse_existing(state_dir: &Path) -> Result<(), IdentityError> {
     match Identity::load(state_dir) {
         Err(IdentityError::NotInitialised { .. }) => Ok(()),
         Err(error) => Err(error),

@@ -80,7 +80,7 @@ use trust::Trust;
 
 pub use clock::Clock;
 pub use enrolment::{Admission, Admit};
-pub use join::{Attempt, Attempts, Join, JoinError};
+pub use join::{Admittance, Attempt, Attempts, Join, JoinError};
 pub use refusal::{Failure, FailureReason};
 pub use relay::{RELAYED_BYTES, RelayPath};
 pub use request::{Read, Reading};

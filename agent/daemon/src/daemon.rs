@@ -54,7 +54,7 @@ use crate::{
     dns::Listeners,
     engines::docker::{self, Docker},
     findings::Findings,
-    host::{disk_space, restart, state_dir::StateLock, underlay},
+    host::{disk_space, firewall, restart, state_dir::StateLock, underlay},
     observe::{
         denied_requests,
         diagnosis::Diagnosis,
@@ -195,6 +195,7 @@ impl Agent {
     /// Starts all subsystems except HTTP, in the order that the module documentation gives.
     async fn start(env: &Environment) -> anyhow::Result<Self> {
         let stored = StoredCluster::load(env)?;
+        reopen_firewall(env, &stored.seeds);
         let LocalHost { watcher, mut observed, encryption, plane, parents, desired } =
             LocalHost::start(env, &stored.seeds)?;
         let Restored { core, file, reconnected, previous, reserved } =
@@ -322,6 +323,14 @@ impl Underlay {
 
         Self { node_updates, resolver_updates, address_changed, refresh }
     }
+}
+
+/// Starts the task that repeats `--open-firewall` for the members at `seeds`.
+fn reopen_firewall(env: &Environment, seeds: &[SocketAddr]) {
+    let seeds = seeds.iter().filter(|seed| seed.is_ipv4() == env.advertise.is_ipv4());
+    let members = seeds.map(SocketAddr::ip).collect();
+    let reopening = firewall::reopen(env.config.clone(), members, env.findings.reporter());
+    env.spawn(|stop| stop.run_until_cancelled_owned(reopening));
 }
 
 /// Starts the tasks that combine gossip with the data plane's probes to detect failed hosts, and

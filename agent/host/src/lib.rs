@@ -1,6 +1,7 @@
 //! Access to the local host: its configuration, underlay address, sandboxes and requirement checks.
 //! Both the daemon and the commands that run without it use this crate.
 
+pub mod open_ports;
 pub mod checks;
 pub mod container;
 pub mod join;

@@ -19,6 +19,7 @@ use weft_vxlan::{
     advertise_address, host_addresses, route_source, successor,
 };
 
+use self::selection::would_expose;
 pub use self::{
     fallbacks::{Candidates, Fallbacks},
     selection::{Origin, Selection},
@@ -107,10 +108,17 @@ pub fn configured(
     config: &Config,
     host: &Namespace,
 ) -> anyhow::Result<(SocketAddr, Selection, Fallbacks)> {
-    let remedy = "cannot load the value of --advertise; delete the file and set `advertise` in the \
-                  configuration";
-    let stored = AdvertiseOption::load(&config.state_dir).context(remedy)?;
-    let (address, selection) = resolve(config, stored, host)?;
+    let (address, selection) = resolve(config, stored_option(&config.state_dir)?, host)?;
+    if selection.selector.is_none()
+        && let Ok(detected) = advertise_address(host)
+        && would_expose(selection.ip, detected.ip())
+    {
+        tracing::warn!(
+            private = %selection.ip,
+            public = %detected,
+            "keeping the private underlay address; set `advertise` to choose an address"
+        );
+    }
 
     let file = Fallbacks::file(&config.state_dir);
     let mut fallbacks = file.load_or_relearn().unwrap_or_default();
@@ -139,15 +147,25 @@ pub(crate) fn current(config: &Config, host: &Namespace) -> Result<IpAddr, Under
     Ok(resolve(config, stored, host)?.1.ip)
 }
 
-/// Returns the local and the public address that the agent of a new node will advertise, if the
-/// operator has passed `--advertise` with `selector`.
+/// Returns the socket address and the selection with which the agent will start, once a command has
+/// stored the `--advertise` option.
 pub(crate) fn expected(
-    selector: Option<Selector>,
-    state_dir: &Path,
-) -> anyhow::Result<Vec<IpAddr>> {
-    let selector = Config::load(None)?.advertise.or(selector);
-    let Selection { ip, public, .. } = select(selector, state_dir, &Namespace::current()?)?;
-    Ok([ip].into_iter().chain(public).collect())
+    config: &Config,
+    option: Option<AdvertiseOption>,
+    host: &Namespace,
+) -> anyhow::Result<(SocketAddr, Selection)> {
+    let option = match option {
+        Some(option) => Some(option),
+        None => stored_option(&config.state_dir)?,
+    };
+    Ok(resolve(config, option, host)?)
+}
+
+fn stored_option(state_dir: &Path) -> anyhow::Result<Option<AdvertiseOption>> {
+    AdvertiseOption::load(state_dir).context(
+        "cannot load the value of --advertise; delete the file and set `advertise` in the \
+         configuration",
+    )
 }
 
 /// Returns the agent's socket address and its selection. The configuration overrides the `stored`
@@ -173,11 +191,27 @@ fn select(
     let fallbacks = Fallbacks::file(state_dir).load_or_relearn().unwrap_or_default();
     let source =
         if fallbacks.follows_route || is_new(state_dir) { route_source(host)? } else { None };
-    let detect = || match source {
-        Some(ip) => Ok(ip),
-        None => Ok(advertise_address(host)?.ip()),
+    let candidates = candidates(selector, host)?.preferring(source);
+
+    let detect = || {
+        let detected = match source {
+            Some(ip) => ip,
+            None => advertise_address(host)?.ip(),
+        };
+        match &last {
+            // The default route cannot replace the lost address, so search as a running agent does.
+            // That agent restarts when it finds a successor, and this start must agree with it.
+            Some(last)
+                if selector.is_none()
+                    && would_expose(last.ip, detected)
+                    && !candidates.contains(last.ip) =>
+            {
+                Ok(last.successor(host)?.unwrap_or(detected))
+            }
+            Some(_) | None => Ok(detected),
+        }
     };
-    fallbacks.select(last.as_ref(), &candidates(selector, host)?.preferring(source), detect)
+    fallbacks.select(last.as_ref(), &candidates, detect)
 }
 
 /// Returns whether no agent has run with this state directory. Only a new node adopts the default

@@ -1,24 +1,27 @@
+mod endpoints;
+
 use std::{
+    collections::BTreeMap,
     fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
-use quinn::{Endpoint, VarInt};
+use quinn::Endpoint;
 use time::OffsetDateTime;
 use tokio::{sync::watch, time::Instant};
 use weft_model::Label;
 
+use self::endpoints::Endpoints;
 use super::{
     connection::SERVER_NAME,
-    open_endpoint,
     refusal::{Failure, FailureReason, PeerRefusal},
     request::{self, Admitted, Request},
     timing::Timing,
-    tls::{ALPN_JOIN, Presented, certified, client_config, direct, endpoint_config},
+    tls::{ALPN_JOIN, Presented, certified, client_config, direct},
     trust::{Anchor, TokenTrust},
 };
 use crate::identity::{
@@ -31,13 +34,24 @@ pub struct Join {
     pub token: Token,
     pub state_dir: PathBuf,
     pub name: Label,
-    /// Local address to bind. Port 0 selects an ephemeral port.
+    /// Local address to bind. A wildcard address stands for both families. If the port is 0 or
+    /// taken, the join uses an ephemeral port.
     pub bind: SocketAddr,
     /// The addresses that the node's agent will advertise.
     pub addresses: Vec<IpAddr>,
+    /// The address that the agent will advertise instead, if one of these seeds admits the node.
+    pub routed_addresses: BTreeMap<SocketAddr, IpAddr>,
     pub now: OffsetDateTime,
     /// Timeout for the whole join.
     pub limit: Duration,
+}
+
+/// The result of a successful join.
+#[derive(Debug)]
+pub struct Admittance {
+    pub identity: Identity,
+    /// The seed that admitted this node.
+    pub seed: SocketAddr,
 }
 
 impl Join {
@@ -50,15 +64,19 @@ impl Join {
     /// # Errors
     /// Fails if the state directory already holds an identity, or no seed admits this node. In the
     /// latter case, the error lists the failure for each seed.
-    pub async fn run(self) -> Result<Identity, JoinError> {
+    pub async fn run(self) -> Result<Admittance, JoinError> {
         refuse_existing(&self.state_dir)?;
         let pending = PendingKey::obtain(&self.state_dir, self.token.id)?;
 
-        match self.try_seeds(&pending).await {
-            Ok(membership) => {
+        let mut endpoints = Endpoints::new(self.bind, &pending.key);
+        let outcome = self.try_seeds(&mut endpoints, &pending).await;
+        endpoints.close().await;
+
+        match outcome {
+            Ok((seed, membership)) => {
                 let identity = membership.store(&self.state_dir, None)?;
                 pending.discard()?;
-                Ok(identity)
+                Ok(Admittance { identity, seed })
             }
             Err(NotAdmitted { attempts, all_finished }) => {
                 // Keep the key unless every seed gave a definite rejection. A lost response may
@@ -77,7 +95,11 @@ impl Join {
     ///
     /// The attempts overlap: the next seed is tried as soon as an attempt fails, or after `stagger`
     /// without a result.
-    async fn try_seeds(&self, pending: &PendingKey) -> Result<Membership, NotAdmitted> {
+    async fn try_seeds(
+        &self,
+        endpoints: &mut Endpoints,
+        pending: &PendingKey,
+    ) -> Result<(SocketAddr, Membership), NotAdmitted> {
         let end = Instant::now() + self.limit;
         let mut seeds = self.token.seeds.iter().copied();
         let stagger = SEED_STAGGER.min(self.limit / seeds.len().max(1) as u32);
@@ -87,7 +109,8 @@ impl Join {
         loop {
             if let Some(seed) = seeds.next() {
                 let left = end.saturating_duration_since(Instant::now());
-                running.push(self.try_seed(seed, pending, left).map(move |result| (seed, result)));
+                let attempt = self.try_seed(endpoints.towards(seed), seed, pending, left);
+                running.push(attempt.map(move |result| (seed, result)));
             }
 
             match tokio::time::timeout(stagger, running.next()).await {
@@ -95,7 +118,7 @@ impl Join {
                 Err(_) => {}
                 // Every seed has been tried, and has failed.
                 Ok(None) => break,
-                Ok(Some((_, Ok(membership)))) => return Ok(membership),
+                Ok(Some((seed, Ok(membership)))) => return Ok((seed, membership)),
                 Ok(Some((seed, Err(failure)))) => {
                     let should_stop = is_final(failure.reason);
                     attempts.push(Attempt { seed, failure });
@@ -110,11 +133,12 @@ impl Join {
 
     async fn try_seed(
         &self,
+        endpoint: std::io::Result<Endpoint>,
         seed: SocketAddr,
         pending: &PendingKey,
         limit: Duration,
     ) -> Result<Membership, Failure> {
-        let endpoint = self.endpoint(seed, pending).map_err(|error| {
+        let endpoint = endpoint.map_err(|error| {
             Failure::new(
                 FailureReason::Unreachable,
                 format!("failed to bind {}: {error}", self.bind),
@@ -124,7 +148,7 @@ impl Join {
         let begun = Instant::now();
         let response =
             tokio::time::timeout(limit, self.request_certificate(&endpoint, seed, pending)).await;
-        let outcome = match response {
+        match response {
             Ok(Ok(admitted)) => {
                 self.accept(admitted, seed, pending).map_err(|refusal| Failure::from(&refusal))
             }
@@ -133,12 +157,7 @@ impl Join {
             }
             Ok(Err(failure)) => Err(failure),
             Err(_) => Err(Failure::timeout(limit)),
-        };
-
-        endpoint.close(VarInt::from_u32(0), b"closed: join attempt finished");
-        // Wait briefly for the close packet to be sent. Its delivery is not required.
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
-        outcome
+        }
     }
 
     async fn request_certificate(
@@ -160,11 +179,12 @@ impl Join {
             .connect_with(config, seed, SERVER_NAME)
             .map_err(|error| Failure::new(FailureReason::Unreachable, error.to_string()))?
             .await?;
-        let request = Request {
-            name: self.name.clone(),
-            clock: self.now.unix_timestamp(),
-            addresses: self.addresses.clone(),
+        let addresses = match self.routed_addresses.get(&seed) {
+            Some(routed) => vec![*routed],
+            None => self.addresses.clone(),
         };
+        let request =
+            Request { name: self.name.clone(), clock: self.now.unix_timestamp(), addresses };
         request::enrol(&connection, &request).await
     }
 
@@ -204,34 +224,6 @@ impl Join {
             authorities,
             seeds,
         })
-    }
-
-    /// Opens a QUIC endpoint from which `seed` can be reached. A wildcard bind address is switched
-    /// to the seed's address family.
-    fn endpoint(&self, seed: SocketAddr, pending: &PendingKey) -> std::io::Result<Endpoint> {
-        let bind = match (self.bind, seed) {
-            (SocketAddr::V4(v4), SocketAddr::V6(_)) if v4.ip().is_unspecified() => {
-                SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), v4.port())
-            }
-            (SocketAddr::V6(v6), SocketAddr::V4(_)) if v6.ip().is_unspecified() => {
-                SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), v6.port())
-            }
-            (bind, _) => bind,
-        };
-
-        let socket = match UdpSocket::bind(bind) {
-            // Behind NAT, the advertised address is not assigned to a local interface. Fall back to
-            // the wildcard address.
-            Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
-                let unspecified = match seed {
-                    SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-                    SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-                };
-                UdpSocket::bind(SocketAddr::new(unspecified, bind.port()))
-            }
-            bound => bound,
-        };
-        open_endpoint(endpoint_config(&pending.key), None, socket?, None)
     }
 }
 
@@ -337,4 +329,3 @@ fn is_rejection(reason: FailureReason) -> bool {
 }
 
 const SEED_STAGGER: Duration = Duration::from_secs(1);
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);

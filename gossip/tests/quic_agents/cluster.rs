@@ -105,6 +105,7 @@ impl Cluster {
             name: name.parse().unwrap(),
             bind: LOOPBACK.parse().unwrap(),
             addresses: Vec::new(),
+            routed_addresses: [].into(),
             now: OffsetDateTime::now_utc(),
             limit: TIMEOUT,
         }
@@ -115,7 +116,7 @@ impl Cluster {
     }
 
     pub(crate) async fn try_admit(&self, name: &str, token: Token) -> Result<Identity, JoinError> {
-        Box::pin(self.join(name, token).run()).await
+        Ok(Box::pin(self.join(name, token).run()).await?.identity)
     }
 
     /// Joins a new node and starts its transport.

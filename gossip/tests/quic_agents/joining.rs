@@ -153,6 +153,30 @@ async fn issuer_rejects_clock_outside_new_certificate() {
 }
 
 #[tokio::test]
+async fn seeds_share_the_requested_port_unless_it_is_taken() {
+    let cluster = Cluster::start();
+    let bind = || tokio::net::UdpSocket::bind("127.0.0.1:0");
+    let silent = [bind().await.unwrap(), bind().await.unwrap()];
+    let free = bind().await.unwrap().local_addr().unwrap();
+    let mut token = cluster.token();
+    token.seeds = silent.iter().map(|seed| seed.local_addr().unwrap()).collect();
+    token.seeds.push(cluster.issuer.address());
+
+    let mut join = cluster.join("beta", token);
+    join.bind = free;
+    let admittance = Box::pin(join.run()).await.unwrap();
+
+    assert_eq!(admittance.seed, cluster.issuer.address());
+    for seed in &silent {
+        assert_eq!(seed.peek_sender().await.unwrap(), free);
+    }
+
+    let mut join = cluster.join("gamma", cluster.token());
+    join.bind = cluster.issuer.address();
+    Box::pin(join.run()).await.unwrap();
+}
+
+#[tokio::test]
 async fn unreachable_seed_is_reported_and_skipped() {
     let cluster = Cluster::start();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

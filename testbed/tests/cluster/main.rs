@@ -6,6 +6,7 @@ mod declarations;
 mod disk;
 mod failures;
 mod harness;
+mod joining;
 mod links;
 mod members;
 mod outages;

@@ -61,22 +61,22 @@ fn first_public_member_joins_only_after_a_choice() -> anyhow::Result<()> {
 
 #[test]
 fn warning_leads_to_encryption_that_keeps_connections() -> anyhow::Result<()> {
-    // A lone host without a tunnel creates plain networks.
-    let lab = Lab::builder().hosts(2).build()?;
+    // A private cluster creates plain networks, and later moves to public addresses.
+    let lab = Lab::cluster(2)?;
     let (one, two) = (lab.host(1), lab.host(2));
+    lab.create_network("app --ipv6")?;
+    lab.create_network("trusted")?;
     one.sh("ip address add 203.0.113.1/24 dev eth0")?;
     two.sh("ip address add 203.0.113.2/24 dev eth0")?;
-    one.weft("init --name h1 --advertise 203.0.113.1")?.ok()?;
-    one.configure("encryption = false\n")?;
-    one.start_agent()?;
-    one.weft("network create app --ipv6")?.ok()?;
-    one.weft("network create trusted")?.ok()?;
-    one.stop_agent(Stop::Gracefully)?;
-    one.configure("")?;
-    one.start_agent()?;
-    let token = one.weft("token create")?.ok()?;
-    two.weft(&format!("join {token} --name h2 --advertise 203.0.113.2"))?.ok()?;
-    two.start_agent()?;
+    for (host, other, address) in [(one, two, "203.0.113.1"), (two, one, "203.0.113.2")] {
+        host.stop_agent(Stop::Gracefully)?;
+        host.configure(&format!("advertise = \"{address}\"\n"))?;
+        host.start_agent()?;
+        eventually(TIMEOUT, "the other host has the new address", || {
+            ensure!(other.weft("nodes")?.ok()?.contains(address));
+            Ok(())
+        })?;
+    }
     lab.wait_all_alive(TIMEOUT)?;
 
     let _trusted = Pair::attach(&lab, "trusted", "db")?;

@@ -5,6 +5,7 @@ mod differential;
 mod forwarding;
 mod products;
 mod purge;
+mod reopening;
 mod scene;
 mod shared_port;
 mod upgrade;

@@ -53,6 +53,37 @@ fn serve(machine: &Machine, options: &str) -> anyhow::Result<String> {
 
 #[test]
 #[ignore = "needs a systemd image: run `make test-systemd`"]
+fn up_joins_through_a_stateless_firewall_and_waits_for_a_member() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let machines = boot(&lab)?;
+    let [one, two] = &machines[..] else { unreachable!() };
+    one.sh("./weft install; weft up")?;
+    two.sh("./weft install
+        echo 'table inet filter { chain input { type filter hook input priority 0; policy drop; }; }' >rules
+        nft -f rules")?;
+    // The join leaves from the address in the issuer's subnet, but the agent takes this one.
+    two.sh("ip address add 10.19.0.2/24 dev eth0
+        ip route replace default via 10.19.0.1 src 10.19.0.2")?;
+
+    let up =
+        format!("echo {} | weft up --open-firewall --token-file -", one.sh("weft token create")?);
+    two.exec(&["sh", "-c", &up])?.refused(1, &["has joined", "10.19.0.2", "`advertise`"])?;
+
+    // The remedy works, and the agent can open the ports under its unit.
+    two.sh(&format!(
+        "systemctl is-active weft; nft flush chain inet filter input
+         echo 'advertise = \"{}\"' >>/etc/weft/weft.toml; systemctl restart weft",
+        lab.host(2).address()
+    ))?;
+    eventually(Duration::from_mins(1), "h2 reaches h1", || {
+        two.sh("weft nodes | grep 'h1 .*alive'")
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a systemd image: run `make test-systemd`"]
 fn features_work_under_the_unit_without_warnings() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let machines = boot(&lab)?;

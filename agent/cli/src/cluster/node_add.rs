@@ -28,8 +28,8 @@ pub(crate) struct Add {
     /// Node name, when adding a single host (default: its hostname up to the first dot)
     #[arg(long, value_name = "NODE")]
     name: Option<Label>,
-    /// Underlay address, interface or subnet (default: the address of the default route). An address
-    /// applies to a single host
+    /// Underlay address, interface or subnet (default: the address of the route to this host). An
+    /// address applies to a single host
     #[arg(long, value_name = "ADDR|INTERFACE[:PORT]")]
     advertise: Option<AdvertiseOption>,
     /// Open weft's UDP ports in each new host's firewall, as `weft up --open-firewall` does

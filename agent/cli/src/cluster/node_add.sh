@@ -29,5 +29,5 @@ fi
 output=$(printf '%s\n' "$token" | weft up --token-file - "$@")
 # The operator must see the changes to the firewall, and whether they survive a reboot.
 printf '%s\n' "$output" | sed -n -e '/^Running: /p' -e '/^Save the rules /p' \
-  -e '/^Not opening /p' -e '/^To admit /p' -e '/^  /p' >&2
+  -e '/^Advertising /p' -e '/^Not opening /p' -e '/^To admit /p' -e '/^  /p' >&2
 weft nodes --format json

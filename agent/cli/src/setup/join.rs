@@ -10,8 +10,10 @@ use serde_json::json;
 use weft_api::progress;
 use weft_gossip::identity::{Identity, InvalidToken, Token};
 use weft_host::{
-    advertise::{Advertise, AdvertiseOption},
-    config, join, underlay_address,
+    advertise::{Advertise, AdvertiseOption, Selector},
+    config,
+    join::{Joined, Plan},
+    underlay_address,
 };
 use weft_model::Label;
 use weft_terminal::output::{self, Output};
@@ -41,6 +43,14 @@ pub(crate) struct Join {
     node: NodeOptions,
 }
 
+/// A join whose token, name and address are valid.
+pub(crate) struct CheckedJoin {
+    pub(crate) plan: Plan,
+    name: Label,
+    advertise: Option<(AdvertiseOption, Advertise)>,
+    state_dir: PathBuf,
+}
+
 /// The token argument of `weft join`.
 #[derive(Clone, Debug)]
 enum TokenArgument {
@@ -55,7 +65,8 @@ pub(crate) struct NodeOptions {
     #[arg(long, value_name = "NODE")]
     pub(crate) name: Option<Label>,
     /// Underlay address, interface or subnet through which other nodes reach this host, or its public
-    /// address behind 1:1 NAT (default: the address of the default route)
+    /// address behind 1:1 NAT (default: the address of the route to the issuer, or on the first
+    /// host that of the default route)
     #[arg(long, value_name = "ADDR|INTERFACE[:PORT]", value_parser = AdvertiseOption::parse_local)]
     pub(crate) advertise: Option<AdvertiseOption>,
     /// Directory that holds the node's identity
@@ -70,25 +81,21 @@ impl Join {
 
     pub(crate) async fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
         let state_dir = self.node.state_dir.clone();
-        self.join(out).await?;
+        self.check()?.join(out).await?;
         show_identity(&state_dir, out)?;
         writeln!(out, "Next, start the agent.")?;
         Ok(())
     }
 
-    /// Joins the cluster, and prints the cluster and node IDs.
-    pub(crate) async fn join(self, out: &mut impl Write) -> anyhow::Result<()> {
+    /// Reads the token and checks this host's address. Changes nothing.
+    pub(crate) fn check(self) -> anyhow::Result<CheckedJoin> {
         let token = self.token()?;
         let NodeOptions { name, advertise, state_dir } = self.node;
         let name: Label = name.map_or_else(host_label, Ok)?;
         let address = advertise.map(AdvertiseOption::address).transpose()?;
 
-        let joining = join::join(&token, &state_dir, name, address);
-        let identity = progress::show("joining the cluster", joining).await?;
-        save_underlay(advertise.zip(address), &state_dir)?;
-        writeln!(out, "cluster {}", identity.cluster())?;
-        writeln!(out, "node {} ({})", identity.name(), identity.node())?;
-        Ok(())
+        let plan = Plan::new(token, &state_dir, advertise)?;
+        Ok(CheckedJoin { plan, name, advertise: advertise.zip(address), state_dir })
     }
 
     fn token(&self) -> anyhow::Result<Token> {
@@ -102,6 +109,29 @@ impl Join {
         text.trim()
             .parse()
             .context("invalid join token (expected the output of `weft token create`)")
+    }
+}
+
+impl CheckedJoin {
+    /// Joins the cluster, and prints the cluster and node IDs.
+    pub(crate) async fn join(self, out: &mut impl Write) -> anyhow::Result<()> {
+        let joining = self.plan.join(self.name);
+        let Joined { identity, routed_address } =
+            progress::show("joining the cluster", joining).await?;
+
+        let routed = routed_address.map(|ip| {
+            let option = AdvertiseOption { selector: Selector::Address(ip), port: None };
+            (option, Advertise { ip, port: None })
+        });
+        save_underlay(self.advertise.or(routed), &self.state_dir)?;
+
+        writeln!(out, "cluster {}", identity.cluster())?;
+        writeln!(out, "node {} ({})", identity.name(), identity.node())?;
+        if let Some(ip) = routed_address {
+            // Keep the first word, because `node_add.sh` matches it.
+            writeln!(out, "Advertising {ip}, from which this host reaches the issuer.")?;
+        }
+        Ok(())
     }
 }
 

@@ -1,3 +1,4 @@
+mod first_contact;
 pub(crate) mod open_firewall;
 
 use std::{
@@ -11,8 +12,8 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::json;
 use tokio::time::{self, Instant};
-use weft_api::{client::ClientError, types::Status};
-use weft_host::{config::Config, state_files};
+use weft_api::{client::ClientError, progress, types::Status};
+use weft_host::{config::Config, open_ports, state_files};
 use weft_shell::command;
 use weft_terminal::output::Output;
 
@@ -28,8 +29,9 @@ use crate::Client;
 ///
 /// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
 /// other hosts with `weft node add HOST`, or join each with a token if there is no SSH access. If this
-/// host is already in a cluster, the command leaves its membership alone. If Docker is running, it
-/// waits for Docker to add the cluster's networks, and warns if that times out.
+/// host is already in a cluster, the command leaves its membership alone. After a join, it fails
+/// unless a member responds within 30 s. If Docker is running, it waits for Docker to add the
+/// cluster's networks, and warns if that times out.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   h1# weft up --open-firewall
@@ -39,7 +41,8 @@ pub(crate) struct Up {
     /// Join using the token from `weft token create` in this file, or - for standard input
     #[arg(long, value_name = "PATH")]
     token_file: Option<PathBuf>,
-    /// Open weft's UDP ports in this host's firewall, with the commands that `weft check` prints
+    /// Open weft's UDP ports in this host's firewall, with the commands that `weft check` prints.
+    /// The agent opens them again after a reboot
     #[arg(long)]
     open_firewall: bool,
     #[command(flatten)]
@@ -75,6 +78,10 @@ impl Up {
             start_agent()?;
         }
         let status = wait_for_agent(agent).await?;
+        if is_joining {
+            let contact = first_contact::wait(agent, &status.node);
+            progress::show("waiting for a member", contact).await?;
+        }
         // A new cluster has no networks yet that Docker would have to add.
         if was_member || is_joining {
             wait_for_docker(agent).await;
@@ -90,7 +97,7 @@ impl Up {
         let is_starting_restored =
             !was_running && state_files::restored_marker(&state_dir).exists();
         if is_joining || is_starting_restored {
-            // The agent may not have contacted its peers yet, so a node count would mislead.
+            // The agent may not know all its peers yet, so a node count would mislead.
             writeln!(out, "The agent is running. Run `weft node ls` to list the cluster's nodes.")?;
             return Ok(());
         }
@@ -123,18 +130,19 @@ impl Up {
             // Keep this wording, because the Ansible role matches "in a cluster already".
             writeln!(out, "This host is in a cluster already.")?;
         } else if let Some(file) = self.token_file {
-            if let Some(config) = firewall_config {
-                // Open only the outbound ports for now. The inbound rules need the underlay address
-                // and port, which the join stores.
-                open_firewall::open(config, |filter| filter.outbound, out)?;
+            let join = Join::with_token_file(file, self.node).check()?;
+            if firewall_config.is_some() {
+                // A stateless firewall would drop the issuer's response.
+                open_firewall::open(&join.plan.expected_config(), out)?;
             }
-            Join::with_token_file(file, self.node).join(out).await?;
+            join.join(out).await?;
         } else {
             Init::new(self.node).create(out)?;
         }
 
         if let Some(config) = firewall_config {
-            open_firewall::open(config, |_| true, out)?;
+            open_firewall::open(config, out)?;
+            open_ports::keep_open(config)?;
         }
         Ok(())
     }

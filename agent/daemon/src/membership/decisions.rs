@@ -383,7 +383,7 @@ impl Decisions {
         let identity = self.carrier.identity();
         let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
         issuer.map(|issuer| Arc::clone(&issuer.authority)).ok_or_else(|| {
-            let remedy = issuers::remedy(&self.other_key_holders());
+            let remedy = self.remedy(&self.other_key_holders());
             format!("the cluster CA key is not on this host; {remedy}")
         })
     }
@@ -391,9 +391,21 @@ impl Decisions {
     /// Returns this node's issuer state, which most changes to the membership need.
     pub(crate) fn issuer(&self) -> Result<Issuer, Refusal> {
         self.carrier.identity().issuer().cloned().ok_or_else(|| {
-            let remedy = issuers::remedy(&self.other_issuers());
+            let remedy = self.remedy(&self.other_issuers());
             conflict(format!("this node is not an issuer; {remedy}"))
         })
+    }
+
+    /// Tells the operator where to run a command that only `others` accept.
+    fn remedy(&self, others: &Issuers) -> String {
+        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
+        let is_issuer = self.carrier.identity().issuer().is_some();
+        if !is_issuer && issuers::awaits_first_contact(&cluster, &self.known()) {
+            return "this host has reached no member since it joined, so run the command on the \
+                    cluster's first host"
+                .to_owned();
+        }
+        issuers::remedy(others)
     }
 
     fn other_issuers(&self) -> Issuers {

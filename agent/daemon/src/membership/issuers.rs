@@ -27,6 +27,12 @@ pub(crate) fn known(cluster: &Cluster, statements: &Statements) -> BTreeMap<Node
     issuers
 }
 
+/// Returns whether a node that is no issuer has had no contact with a member since it joined. Its
+/// first contact brings the member list.
+pub(crate) fn awaits_first_contact(cluster: &Cluster, statements: &Statements) -> bool {
+    cluster.members().count() == 1 && statements.entries().next().is_none()
+}
+
 /// Tells the operator where to run a command that only `issuers` accept.
 pub(crate) fn remedy(issuers: &Issuers) -> String {
     const RESTORE: &str = "restore a backup on a new host with `weft init --restore FILE`";

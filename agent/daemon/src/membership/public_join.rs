@@ -1,4 +1,4 @@
-//! Refuses the join that would make a private cluster's plain networks cross the Internet.
+//! Refuses a join that would make plain networks cross the Internet.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,22 +8,18 @@ use std::{
 
 use weft_control::cluster::Cluster;
 use weft_findings::lists::first_few;
-use weft_model::{ClusterView, Node, is_public};
+use weft_model::{ClusterView, is_public};
 use weft_shell::command;
 
 /// The number of networks that the refusal names.
 const MAX_NAMES: usize = 5;
 
-/// Fails if one of a joining node's `addresses` would be the cluster's first public one, while a
-/// plain network has no choice of clear text.
+/// Fails if one of a joining node's `addresses` is public, while a plain network has no choice of
+/// clear text.
 pub(super) fn check(view: Arc<ClusterView>, addresses: &[IpAddr]) -> Result<(), String> {
     let Some(address) = addresses.iter().find(|address| is_public(**address)) else {
         return Ok(());
     };
-    let mut nodes = view.members.values().filter_map(|member| member.node.as_ref());
-    if nodes.any(Node::uses_public_address) {
-        return Ok(());
-    }
 
     let cluster = Cluster::resolve(view, &BTreeMap::new(), &BTreeSet::new());
     let undecided = cluster.networks().filter(|network| network.lacks_encryption_choice());
@@ -36,7 +32,7 @@ pub(super) fn check(view: Arc<ClusterView>, addresses: &[IpAddr]) -> Result<(), 
         _ => (format!("networks {} are", first_few(&names, MAX_NAMES)), "NAME"),
     };
     Err(format!(
-        "{subject} not encrypted, and {} would be the cluster's first public address; on a member, \
+        "{subject} not encrypted, and {} is a public address; on a member, \
          run `{}`, or `{}` to accept clear text, and then join again; or pass --advertise if \
          the members reach this host at a private address",
         address.to_canonical(),
@@ -63,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn first_public_member_needs_a_choice_for_each_plain_network() {
+    fn public_member_needs_a_choice_for_each_plain_network() {
         let plain = network(1, "app");
 
         let refusal = join(PRIVATE, &plain, &[PRIVATE, PUBLIC]).unwrap_err();
@@ -76,8 +72,10 @@ mod tests {
     }
 
     #[test]
-    fn other_joins_are_admitted() {
-        join(PRIVATE, &network(1, "app"), &[PRIVATE]).unwrap();
-        join(PUBLIC, &network(1, "app"), &[PUBLIC]).unwrap();
+    fn check_depends_only_on_the_joining_host() {
+        for member in [PRIVATE, PUBLIC] {
+            join(member, &network(1, "app"), &[PRIVATE]).unwrap();
+            join(member, &network(1, "app"), &[PUBLIC]).unwrap_err();
+        }
     }
 }

@@ -80,7 +80,7 @@ impl ClusterPorts {
 }
 
 /// Evaluates the host's firewalls for `ports`, from `peer` or else from any source.
-fn evaluate(
+pub(crate) fn evaluate(
     config: &Config,
     ports: &BTreeSet<u16>,
     peer: Option<IpAddr>,

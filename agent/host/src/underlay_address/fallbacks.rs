@@ -85,6 +85,8 @@ const MAX_FALLBACKS: usize = 8;
 pub struct Candidates {
     selector: Option<Selector>,
     pub(super) addresses: Vec<HostAddress>,
+    /// The addresses that were left out.
+    superseded: Vec<HostAddress>,
     tentative: Vec<IpAddr>,
 }
 
@@ -96,13 +98,13 @@ impl Candidates {
         all: Vec<HostAddress>,
         unstable: UnstableAddresses,
     ) -> Self {
-        let mut stable = all.clone();
-        stable.retain(|address| !unstable.superseded.contains(&address.ip));
+        let (superseded, stable): (Vec<_>, Vec<_>) =
+            all.iter().cloned().partition(|address| unstable.superseded.contains(&address.ip));
 
         let matches =
             |among| selector.and_then(|selector| matching(selector, None, among)).is_some();
         let addresses = if matches(&all) && !matches(&stable) { all } else { stable };
-        Self { selector, addresses, tentative: unstable.tentative }
+        Self { selector, addresses, superseded, tentative: unstable.tentative }
     }
 
     /// Puts `ip` first, so that it wins among the addresses that an interface or subnet matches.
@@ -113,6 +115,20 @@ impl Candidates {
 
     pub fn contains(&self, ip: IpAddr) -> bool {
         find(ip, &self.addresses).is_some()
+    }
+
+    /// Returns the global address `ip`. If that is superseded, returns a stable address of its
+    /// interface and family instead, preferably from its subnet.
+    pub(crate) fn stable_address(&self, ip: IpAddr) -> Option<&HostAddress> {
+        let Some(unstable) = find(ip, &self.superseded) else {
+            return find(ip, &self.addresses).filter(|address| address.is_global);
+        };
+
+        let siblings = self.addresses.iter().filter(|address| {
+            let has_family = address.ip.is_ipv4() == ip.is_ipv4();
+            address.is_global && has_family && address.interface == unstable.interface
+        });
+        siblings.min_by_key(|address| address.subnet != unstable.subnet)
     }
 }
 
@@ -126,7 +142,7 @@ impl Fallbacks {
     pub fn select(
         &self,
         last: Option<&LastAddress>,
-        Candidates { selector, addresses, tentative }: &Candidates,
+        Candidates { selector, addresses, tentative, .. }: &Candidates,
         detect: impl FnOnce() -> Result<IpAddr, UnderlayError>,
     ) -> Result<Selection, UnderlayError> {
         let detect = || detect().map(|detected| prefer_last(detected, last, addresses));

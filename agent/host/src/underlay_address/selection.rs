@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use weft_model::InterfaceName;
+use weft_model::{InterfaceName, is_public};
 use weft_vxlan::{HostAddress, InterfaceKind, UnderlayError};
 
 use super::LastAddress;
@@ -16,6 +16,9 @@ use crate::advertise::Selector;
 /// interface, because any other interface may be untrusted. Without such a replacement, it stays
 /// selected while it is missing. If the operator chose an address that the host never had, and the
 /// host appears to be behind NAT, that address is taken as the host's public address.
+///
+/// Detection never replaces a private address with a public one. The private address stays
+/// selected, even while it is missing.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Selection {
     /// The operator's choice, if any.
@@ -45,7 +48,12 @@ impl Selection {
         detect: impl FnOnce() -> Result<IpAddr, UnderlayError>,
     ) -> Result<Self, UnderlayError> {
         let Some(choice) = selector else {
-            return Ok(Self { selector, ip: detect()?, origin: Origin::Detected, public: None });
+            let detected = detect()?;
+            let ip = match last {
+                Some(last) if would_expose(last.ip, detected) => last.ip,
+                Some(_) | None => detected,
+            };
+            return Ok(Self { selector, ip, origin: Origin::Detected, public: None });
         };
 
         let last_match = last.filter(|last| stood_for(last, choice));
@@ -121,6 +129,11 @@ impl Selection {
         };
         if is_pinned { address.interface.parse().ok() } else { None }
     }
+}
+
+/// Returns whether a move from `old` to `new` could send plain networks across the Internet.
+pub(super) fn would_expose(old: IpAddr, new: IpAddr) -> bool {
+    !is_public(old) && is_public(new)
 }
 
 /// Returns the address that `selector` matches. If there is a `previous` address, only its family
@@ -245,6 +258,25 @@ mod tests {
 
     const LAN: &str = "eth0=10.0.0.5/24";
     const VPN: &str = "eth0=10.0.0.5/24 wg0=10.8.0.2/24";
+
+    #[test]
+    fn detection_never_moves_from_private_to_public() {
+        let public = "eth1=198.51.100.5/24";
+        let both = "eth1=198.51.100.5/24 eth0=10.0.0.5/24";
+
+        assert_eq!(select("", None, &[LAN, both, both]), "10.0.0.5");
+        assert_eq!(select("", None, &[LAN, public, public]), "10.0.0.5");
+        assert_eq!(select("", None, &[LAN, "eth0=2001:db8::5/64"]), "10.0.0.5");
+    }
+
+    #[test]
+    fn detection_makes_every_other_move() {
+        let public = "eth0=198.51.100.5/24";
+
+        assert_eq!(select("", None, &[LAN, "eth1=10.1.0.5/24 eth0=10.0.0.5/24"]), "10.1.0.5");
+        assert_eq!(select("", None, &[public, "eth0=203.0.113.5/24"]), "203.0.113.5");
+        assert_eq!(select("", None, &[public, LAN]), "10.0.0.5");
+    }
 
     #[test]
     fn chosen_vpn_is_kept_while_down() {

@@ -1,51 +1,46 @@
 //! Opens the cluster ports in the host's firewall.
 
-use std::{fs, io::Write, path::Path, process::Command, time::Duration};
+use std::{io::Write, time::Duration};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use tokio::time::{self, Instant};
 use weft_api::types::{MemberState, NodeStatus};
 use weft_host::{
     checks::firewall::{ClusterPorts, blocking_vxlan_from, list, other_overlay},
     config::Config,
+    open_ports,
 };
 use weft_vxlan::{PortDenial, PortFilter};
 
 use crate::Client;
 
-/// The commands that close the ports again, one per line. A purge runs them.
-const UNDO: &str = "/etc/weft/firewall-undo";
 /// The maximum time for a new agent to receive the records of the other hosts.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens the cluster ports in each filter that `select` accepts, with the commands that `weft
-/// check` prints. Fails if a port is still closed afterwards. Leaves out a VXLAN port that another
+/// Opens the cluster ports with the commands that `weft check` prints.
+/// Fails if a port is still closed afterwards. Leaves out a VXLAN port that another
 /// overlay shares, for which [`print_member_rules`] gives advice.
 ///
 /// Keep the first words of the printed messages, because `node_add.sh` matches them.
-pub(super) fn open(
-    config: &Config,
-    select: impl Fn(&PortFilter) -> bool,
-    out: &mut impl Write,
-) -> anyhow::Result<()> {
+pub(super) fn open(config: &Config, out: &mut impl Write) -> anyhow::Result<()> {
     let ports = ClusterPorts::of(config);
     let blocking = || -> anyhow::Result<Vec<PortFilter>> {
         let firewalls = ports.firewalls(config).context("cannot check the host's firewall")?;
         let filters = firewalls.filters.into_iter().map(|(filter, _)| filter);
-        Ok(filters.filter(|filter| select(filter) && !ports.closed(filter).is_empty()).collect())
+        Ok(filters.filter(|filter| !ports.closed(filter).is_empty()).collect())
     };
 
     for filter in blocking()? {
         for (command, undo) in &filter.commands {
             writeln!(out, "Running: {command}")?;
-            let output = Command::new("sh").args(["-c", command]).output();
-            let output = output.context("cannot run sh")?;
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success(), "`{command}` failed: {}", stderr.trim());
-            record(undo).with_context(|| format!("cannot write {UNDO}"))?;
+            open_ports::run(command, undo)?;
         }
         if !filter.persistent {
-            writeln!(out, "Save the rules of {} to keep them after a reboot.", filter.firewall)?;
+            writeln!(
+                out,
+                "Save the rules of {} to keep them after a reload. The agent adds them again whenever it starts.",
+                filter.firewall
+            )?;
         }
     }
 
@@ -127,9 +122,4 @@ async fn peers(agent: &Client) -> anyhow::Result<Vec<NodeStatus>> {
     let mut nodes = agent.nodes().await?;
     nodes.retain(|node| !node.this);
     Ok(nodes)
-}
-
-fn record(undo: &str) -> std::io::Result<()> {
-    Path::new(UNDO).parent().map_or(Ok(()), fs::create_dir_all)?;
-    writeln!(fs::OpenOptions::new().create(true).append(true).open(UNDO)?, "{undo}")
 }

@@ -154,6 +154,9 @@ fn no_issuer(
     if others.any(is_reachable) {
         return None;
     }
+    if issuers::awaits_first_contact(cluster, &membership.statements) {
+        return Some(no_first_contact(membership.address));
+    }
 
     Some(found(
         FindingId::NoIssuer,
@@ -167,6 +170,25 @@ fn no_issuer(
             command!("weft init --restore FILE --peer {}", membership.address)
         ),
     ))
+}
+
+/// Reports that a new node has never reached a member. The issuer admitted it, so the likely cause
+/// is this host's `address`, and not a lost issuer.
+fn no_first_contact(address: SocketAddr) -> Found {
+    found(
+        FindingId::NoIssuer,
+        "this host",
+        format!(
+            "this host has joined, but no member has responded to its address {}",
+            address.ip()
+        ),
+        format!(
+            "if the members reach this host at another address, set `advertise` in the \
+             configuration file and run `systemctl restart weft`; otherwise check that the \
+             issuer's agent is running, and allow UDP port {} between the hosts",
+            address.port()
+        ),
+    )
 }
 
 /// Reports that this host, which is an issuer, has removed the last node that held the CA key.

@@ -81,8 +81,7 @@ pub(super) const RESPONSES: &[(&str, &str)] = &[
     ),
     (
         "GET /v1/encryption/default",
-        "Whether a new network is encrypted by default: `on`, `off`, or `partial` while a member \
-         runs 0.8.0",
+        "Whether a new network is encrypted by default: `on` or `off`",
     ),
     (
         "GET /v1/encryption/test",

@@ -12,6 +12,7 @@ mod peer;
 mod relay_trial;
 mod rotation;
 mod action;
+mod batch;
 mod candidate;
 mod loss;
 mod mtu;
@@ -22,6 +23,7 @@ mod message;
 mod tests;
 
 pub use action::{Action, Config};
+pub use batch::BatchProbes;
 pub use loss::LossMeter;
 pub use message::{
     InvalidMessage, Payload, Probe, Relayed, Reply, SMALL, relay_overhead, unrelayable,

@@ -166,6 +166,13 @@ impl Shared {
         }
     }
 
+    /// Makes the workers send packets individually, because UDP GSO has failed as `why` says.
+    pub(crate) fn stop_batching(&self, why: String) {
+        if self.offloads.fell_back(Offload::UdpSegment, why.clone()) {
+            tracing::warn!(offload = %Offload::UdpSegment, error = %why, "UDP GSO failed; sending packets individually");
+        }
+    }
+
     /// Marks a network as broken after a permanent read or write error on its TAP.
     pub(crate) fn tap_failed(&self, network: &NetworkState, error: &io::Error) {
         let id = network.forwarding.network;

@@ -13,14 +13,14 @@ use weft_model::NodeId;
 
 use super::{keyring::Keyring, observed::Observed, path_log::PathLog, report};
 use crate::{
-    DropReason, Members, TunnelStatus,
+    DropReason, Members, Offload, TunnelStatus,
     counters::WorkerTraffic,
     inbox::Event,
     key::{Content, HEADER, Header, Meta, QueueId, RootId, TAG},
-    mmsg,
+    mmsg::{self, Run, SendBatch},
     path::{
-        Action, Config, PathTable, Payload, PeerRecord, Probe, Relayed, Reply, Route, UdpPath, Via,
-        unrelayable,
+        Action, BatchProbes, Config, PathTable, Payload, PeerRecord, Probe, Relayed, Reply, Route,
+        UdpPath, Via, unrelayable,
     },
     routes::Session,
     shared::Shared,
@@ -164,7 +164,7 @@ impl ControlLoop {
         }
     }
 
-    /// Sends a probe that the path table requests, or logs a route that it has changed.
+    /// Sends the probes that the path table requests, or applies what it has found.
     fn execute(&mut self, now: Instant, action: Action) {
         match action {
             // Do not probe this node's own address, which a peer at another site may have too.
@@ -174,6 +174,17 @@ impl ControlLoop {
                 let epochs = self.epochs(now, peer, root);
                 let packet = Probe { id, size, epochs }.packet();
                 self.send(now, peer, via, root, packet);
+            }
+            Action::ProbeBatch { peer, path, probes, size } => {
+                if self.shared.offloads.is_on(Offload::UdpSegment) {
+                    self.probe_batch(now, peer, path, probes, size);
+                }
+            }
+            Action::StopBatching { peer } => {
+                let address = self.members.peers.get(&peer).map(|peer| peer.address);
+                let peer = address.map_or_else(|| peer.to_string(), |address| address.to_string());
+                let why = format!("UDP GSO sends to {peer} are lost, while single packets arrive");
+                self.shared.stop_batching(why);
             }
             Action::Route { peer, route } => {
                 let is_up = route.as_ref().is_some_and(|route| route.up);
@@ -185,6 +196,38 @@ impl ControlLoop {
                 }
                 self.routes_changed = true;
             }
+        }
+    }
+
+    /// Sends two probes as a worker sends a run of frames, and then one on its own.
+    fn probe_batch(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        path: UdpPath,
+        probes: BatchProbes,
+        size: u16,
+    ) {
+        let epochs = self.epochs(now, peer, None);
+        let packet_of = |id| Probe { id, size, epochs: epochs.clone() }.packet();
+
+        let mut batch = Vec::new();
+        for id in probes.batch {
+            let mut packet = packet_of(id);
+            if let Err(reason) = self.keys.seal(now, peer, None, &mut packet) {
+                return self.sealed_counters().dropped(reason, 1);
+            }
+            batch.extend(packet);
+        }
+
+        let packets = probes.batch.len();
+        let run = Run { bytes: 0..batch.len(), size: batch.len() / packets };
+        let socket = &self.shared.sockets[usize::from(path.socket)];
+        let to = SockAddr::from(path.remote);
+        // A batch that the kernel refuses is not lost silently, and the workers handle that case.
+        if SendBatch::new().send(socket, &batch, [(&run, &to)].into_iter()).is_ok() {
+            self.sealed_counters().carried(packets as u64, batch.len() as u64);
+            self.send(now, peer, Via::Udp(path), None, packet_of(probes.single));
         }
     }
 

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use weft_model::NodeId;
 
-use super::route::{Route, Via};
+use super::batch::BatchProbes;
+use super::route::{Route, UdpPath, Via};
 use crate::key::RootId;
 
 /// The local node's settings for the path table.
@@ -35,6 +36,11 @@ pub enum Action {
         /// else the newest root.
         root: Option<RootId>,
     },
+    /// Send two probes of `size` bytes in one system call, and then a third on its own. Send none
+    /// if the workers do not send batches.
+    ProbeBatch { peer: NodeId, path: UdpPath, probes: BatchProbes, size: u16 },
+    /// Stop sending batches, because those to the peer are lost while single packets arrive.
+    StopBatching { peer: NodeId },
     /// Use this route for frames to the peer. `None` means that the peer has no route.
     Route { peer: NodeId, route: Option<Route> },
 }

@@ -4,7 +4,8 @@
 //! Every candidate is probed regularly, and is *live* while its probes get replies. [`Peer::step`]
 //! sends the probes that are due, and builds the route from the live direct candidates or, if there
 //! are none, from a live relay. It also measures the route's MTU, and probes under each new session
-//! root (the secret behind a session's keys) until the peer has confirmed that root.
+//! root (the secret behind a session's keys) until the peer has confirmed that root. While frames
+//! flow, it checks that the route delivers batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 use weft_model::{CollectTree as _, Node, NodeId};
 
 use super::action::{Action, Config};
+use super::batch::{BatchCheck, BatchProbes};
 use super::candidate::{
     ACTIVE_PROBE_INTERVAL, FIRST_PROBE_TIMEOUT, IDLE_PROBE_INTERVAL, MAX_PROBE_BACKOFF,
     PathCandidate, Source,
@@ -96,8 +98,20 @@ pub(super) struct ProbeRequests<'a> {
 
 impl ProbeRequests<'_> {
     fn probe(&mut self, via: Via, size: u16, root: Option<RootId>) -> u32 {
+        let id = self.next_id();
+        self.actions.push(Action::Probe { peer: self.peer, via, id, size, root });
+        id
+    }
+
+    fn probe_batch(&mut self, path: UdpPath, size: u16) -> BatchProbes {
+        let batch = [self.next_id(), self.next_id()];
+        let probes = BatchProbes { batch, single: self.next_id() };
+        self.actions.push(Action::ProbeBatch { peer: self.peer, path, probes, size });
+        probes
+    }
+
+    fn next_id(&mut self) -> u32 {
         *self.ids = self.ids.wrapping_add(1);
-        self.actions.push(Action::Probe { peer: self.peer, via, id: *self.ids, size, root });
         *self.ids
     }
 }
@@ -119,6 +133,7 @@ pub(super) struct Peer {
     /// The loss of small probes on the path in use. It is only reported, and does not affect route
     /// selection.
     loss: LossMeter,
+    batches: BatchCheck,
     confirming: BTreeMap<RootId, Backoff>,
     route: Option<Route>,
     /// The last working route, and the last time it was known to work.
@@ -159,6 +174,7 @@ impl Peer {
             mtu: None,
             safe_packet: None,
             loss: LossMeter::default(),
+            batches: BatchCheck::default(),
             confirming: BTreeMap::new(),
             route: None,
             last_working: None,
@@ -312,7 +328,7 @@ impl Peer {
         {
             candidate.clear_losses();
         }
-        is_path_probe || is_mtu_probe || self.trials.reply(now, id)
+        is_path_probe || is_mtu_probe || self.trials.reply(now, id) || self.batches.reply(id)
     }
 
     pub(super) fn unreachable(&mut self, now: Instant, via: Via) {
@@ -362,7 +378,12 @@ impl Peer {
         } else {
             self.loss.path_failed();
         }
+
         self.wake = self.next_wake(context.now);
+        if is_active && let Some(next_round) = self.check_batches(context.now, out) {
+            self.wake = self.wake.min(next_round);
+        }
+
         let without_rtt = |route: Option<Route>| route.map(|route| Route { rtt: None, ..route });
         without_rtt(before) != without_rtt(self.route.clone())
     }
@@ -662,26 +683,40 @@ impl Peer {
         Route { packet: mtu.packet(), ..route }
     }
 
+    /// Sends the next round of batch probes if it is due, and returns the time of the following one.
+    /// Returns `None` unless the route is direct and working.
+    fn check_batches(&mut self, now: Instant, out: &mut ProbeRequests<'_>) -> Option<Instant> {
+        let route = self.route.as_ref().filter(|route| route.up)?;
+        let Via::Udp(path) = route.via()? else { return None };
+        let size = self.safe_packet?;
+
+        if self.batches.deadline().is_none_or(|deadline| deadline <= now) {
+            self.batches.start_round(now, out.probe_batch(path, size));
+        }
+        if self.batches.take_failure() {
+            out.actions.push(Action::StopBatching { peer: out.peer });
+        }
+        self.batches.deadline()
+    }
+
     /// Sends probes under each unconfirmed session root. A probe confirms the root at the peer, and
     /// the reply confirms it at this node.
+    ///
+    /// Without a working route, the probes take every candidate path. The ordinary probes cannot
+    /// find one, because they use the last confirmed root, which a restarted peer has lost. Nor can
+    /// that peer's own probes, if a NAT in front of this node drops them.
     fn confirm(&mut self, now: Instant, route: Option<&Route>, out: &mut ProbeRequests<'_>) {
-        let via = route.and_then(Route::via);
+        let working = route.filter(|route| route.up).and_then(Route::via);
         for (&root, backoff) in &mut self.confirming {
             if now < backoff.next {
                 continue;
             }
-            let Some(via) = via else {
-                // There is no route to send this probe over. The ordinary path probes can confirm
-                // the root meanwhile, because they use the newest root while none is confirmed.
-                backoff.next = now + RELAY_AFTER;
-                continue;
-            };
 
-            let id = out.probe(via, SMALL, Some(root));
-            if let Some(candidate) =
-                self.candidates.iter_mut().find(|candidate| candidate.via == via)
-            {
-                candidate.track_probe(now, id);
+            for candidate in &mut self.candidates {
+                if working.is_none_or(|via| via == candidate.via) {
+                    let id = out.probe(candidate.via, SMALL, Some(root));
+                    candidate.track_probe(now, id);
+                }
             }
             backoff.next = now + backoff.wait;
             backoff.wait = (backoff.wait * 2).min(MAX_PROBE_BACKOFF);

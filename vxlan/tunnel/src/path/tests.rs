@@ -1,5 +1,6 @@
 //! Tests of several nodes' path tables on a simulated network with virtual time.
 
+mod batches;
 mod behaviour;
 mod mtu;
 mod nat;

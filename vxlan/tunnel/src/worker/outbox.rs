@@ -25,7 +25,7 @@ pub(super) struct Outbox {
     runs: Vec<Pending>,
     hops: Vec<Hop>,
     sends: SendBatch,
-    /// Whether `UDP_SEGMENT` is usable for sending a multi-packet run at once.
+    /// Whether `UDP_SEGMENT` was usable for sending a multi-packet run at the last flush.
     segment: bool,
     lost: Lost,
 }
@@ -114,6 +114,7 @@ impl Outbox {
         self.runs.clear();
         self.hops.clear();
         self.used = 0;
+        self.segment = self.shared.offloads.is_on(Offload::UdpSegment);
     }
 
     /// Sends `runs`, which must all use the same socket.
@@ -168,11 +169,8 @@ impl Outbox {
         }
         let all_sent = self.send_singly(index, socket, syscalls);
         if all_sent {
-            self.segment = false;
-            let why = format!("UDP GSO send on {} failed: {errno}", socket.local());
-            if self.shared.offloads.fell_back(Offload::UdpSegment, why.clone()) {
-                tracing::warn!(offload = %Offload::UdpSegment, error = %why, "UDP GSO failed; sending packets individually");
-            }
+            self.shared
+                .stop_batching(format!("UDP GSO send on {} failed: {errno}", socket.local()));
         }
     }
 

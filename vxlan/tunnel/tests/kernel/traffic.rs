@@ -108,6 +108,31 @@ fn offloads_follow_switches() {
 }
 
 #[test]
+fn transfer_survives_a_card_that_loses_batches() {
+    let lab = Lab::new(Options::default());
+    let [one, two] = [lab.host(1), lab.host(2)];
+    one.reaches(2);
+    // A batch crosses a veth pair whole, so only a batch exceeds the MTU.
+    lab.switch.nft(
+        "table netdev card {\n chain out {\n type filter hook ingress device p1 priority 0\n \
+         udp length > 1500 drop\n }\n }",
+    );
+
+    let state = |host: &Host| {
+        let offloads = host.tunnel.status().borrow().offloads.clone();
+        offloads.into_iter().find(|status| status.offload == Offload::UdpSegment).unwrap().state
+    };
+    eventually(Duration::from_mins(1), "host 1 stops sending batches", || {
+        one.reaches(2);
+        matches!(state(one), OffloadState::FellBack(_)).ok_or("it still sends them")
+    })
+    .unwrap();
+
+    stream::tcp(&one.container, &two.container, &inner_v4(2), 4 << 20);
+    assert_eq!(state(two), OffloadState::On);
+}
+
+#[test]
 fn recreated_tap_resumes_traffic() {
     let lab = Lab::new(Options::default());
     let [one, two] = [lab.host(1), lab.host(2)];

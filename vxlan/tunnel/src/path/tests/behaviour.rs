@@ -209,6 +209,27 @@ fn new_root_reprobes_dead_paths() {
     world.wait(2 * DELAY, |world| world.route(1, 2).is_some_and(|route| route.up));
 }
 
+#[test]
+fn new_root_is_probed_without_a_route() {
+    // The route is stale after 10 s, and gone after 60 s.
+    for outage in [10 * SECOND, 60 * SECOND] {
+        let mut world = pair((2, 2));
+        world.run(10 * SECOND);
+        world.cut(1, 2);
+        world.run(outage);
+        world.sent.clear();
+
+        let root = Root::new(&[1; 32], Role::Dialler, world.now + SECOND).id();
+        world.with_table(1, |table, now| table.unconfirmed(now, node(2), &BTreeSet::from([root])));
+
+        let probed = world.sent.iter().filter_map(|(_, action)| match action {
+            Action::Probe { via: Via::Udp(path), root: Some(_), .. } => Some(path.remote.port()),
+            _ => None,
+        });
+        assert_eq!(probed.collect::<Vec<_>>(), [6791, 6792], "after {outage:?}");
+    }
+}
+
 /// An event injected into the simulated network.
 #[derive(Clone, Debug)]
 enum Fault {
@@ -364,7 +385,9 @@ proptest! {
                         prop_assert_eq!(route.kind == Kind::Relay, route.relay.is_some());
                         prop_assert!(route.relay != Some(peer));
                     }
-                    Action::Route { route: None, .. } => {}
+                    Action::Route { route: None, .. }
+                    | Action::ProbeBatch { .. }
+                    | Action::StopBatching { .. } => {}
                 }
             }
             for number in 1..4 {

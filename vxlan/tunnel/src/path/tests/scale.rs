@@ -72,7 +72,7 @@ fn first_frame_triggers_both_probes() {
         table.tick(now);
         let probes = table.actions().into_iter().filter_map(|action| match action {
             Action::Probe { peer, id, size, .. } => Some((peer, id, size)),
-            Action::Route { .. } => None,
+            Action::Route { .. } | Action::ProbeBatch { .. } | Action::StopBatching { .. } => None,
         });
         probes.filter(|&(peer, id, _)| table.replied(now, peer, id)).collect::<Vec<_>>()
     };

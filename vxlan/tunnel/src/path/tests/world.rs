@@ -39,6 +39,10 @@ pub(super) struct World {
     pub(super) loss: u64,
     /// The bytes that a saturated policer admits from each burst of probes.
     pub(super) policer: Option<u16>,
+    /// Whether the last packet of every batch is lost.
+    pub(super) loses_batches: bool,
+    /// The nodes that have stopped sending batches, once for each time.
+    pub(super) batch_failures: Vec<NodeId>,
     rng: u64,
     /// Every probe sent, with its sender.
     pub(super) sent: Vec<(NodeId, Action)>,
@@ -99,6 +103,8 @@ impl World {
             unrouted: BTreeSet::new(),
             loss: 0,
             policer: None,
+            loses_batches: false,
+            batch_failures: Vec::new(),
             rng: 1,
             sent: Vec::new(),
             routes: Vec::new(),
@@ -248,17 +254,29 @@ impl World {
             assert!(deadline > now, "the path table left a due timer unprocessed");
         }
         let mut tokens = self.policer;
+        let mut send_probe = |world: &mut Self, peer, via, probe, size| {
+            match &mut tokens {
+                Some(tokens) if *tokens < size => return,
+                Some(tokens) => *tokens -= size,
+                None => {}
+            }
+            world.send(id, peer, via, Body::Probe { id: probe, size }, size);
+        };
+
         for action in host.table.actions() {
             match action.clone() {
                 Action::Route { peer, route } => self.routes.push((now, id, peer, route)),
+                Action::StopBatching { .. } => self.batch_failures.push(id),
                 Action::Probe { peer, via, id: probe, size, .. } => {
                     self.sent.push((id, action));
-                    match &mut tokens {
-                        Some(tokens) if *tokens < size => continue,
-                        Some(tokens) => *tokens -= size,
-                        None => {}
+                    send_probe(self, peer, via, probe, size);
+                }
+                Action::ProbeBatch { peer, path, probes, size } => {
+                    self.sent.push((id, action));
+                    let batch = if self.loses_batches { &probes.batch[..1] } else { &probes.batch };
+                    for &probe in batch.iter().chain([&probes.single]) {
+                        send_probe(self, peer, Via::Udp(path), probe, size);
                     }
-                    self.send(id, peer, via, Body::Probe { id: probe, size }, size);
                 }
             }
         }

@@ -30,7 +30,7 @@ pub(crate) struct HostState {
     pub(crate) towards: BTreeMap<VtepAddr, String>,
     /// All interfaces that do not connect to local workloads.
     pub(crate) underlay: BTreeSet<String>,
-    /// Whether another firewall needs conntrack to see tunnel packets.
+    /// Whether another firewall needs conntrack to see VXLAN packets.
     pub(crate) tracks_tunnels: bool,
     /// Whether firewalld is running. If so, extra rules are needed, because weft's firewalld policy
     /// accepts packets from NAT addresses on any interface.
@@ -47,9 +47,9 @@ pub(crate) struct HostState {
 /// are checked rule by rule, because routing may be asymmetric. Other VNIs on the same port are
 /// left alone, because they may belong to other software.
 ///
-/// No VXLAN packet is forwarded to a peer, whatever its VNI, because the peer may use VNIs that
-/// this host does not. A masqueraded container packet would otherwise appear to come from this
-/// host.
+/// A VXLAN packet is forwarded to a peer only if it comes from another peer, as on a VPN hub. That
+/// holds for every VNI, because the peer may use VNIs that this host does not. A masqueraded
+/// container packet would otherwise appear to come from this host.
 ///
 /// Encrypted packets need none of these checks, because the tunnel authenticates each packet.
 pub(crate) fn of_host(
@@ -138,12 +138,15 @@ pub(crate) fn host_tables() -> BTreeSet<Table> {
 /// Returns the rules for received VXLAN and encrypted packets, starting with `TUNNEL_LOOKUPS`
 /// fast-path rules. Appends the other tunnel chains to `chains`.
 ///
-/// Tunnel packets bypass conntrack unless they must be `tracked`. Each inner flow has its own outer
+/// VXLAN packets bypass conntrack unless they must be `tracked`. Each inner flow has its own outer
 /// source port, so tracking fills the host's table and slows every packet. Packets from non-peers
-/// are dropped before conntrack sees them.
+/// are dropped before conntrack sees them. A received packet also needs a VXLAN header to bypass
+/// conntrack. The port alone proves nothing, because a masqueraded container may have chosen it as
+/// its source port, and expects replies there.
 ///
-/// A received packet also needs a tunnel's header to bypass conntrack. The port alone proves nothing,
-/// because a masqueraded container may have chosen it as its source port, and expects replies there.
+/// Encrypted packets are always tracked, which takes only a few entries for each peer. If this host
+/// masquerades another member, only conntrack can tell that member's replies from this host's own
+/// packets, because both use the same ports.
 fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec<String> {
     let HostRules { vxlan_port: port, sealed_ports, agent_port, .. } = host;
     let accept = if tracked { "accept" } else { "notrack accept" };
@@ -171,48 +174,27 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
     prerouting.push("meta l4proto != udp accept".into());
     prerouting.push(format!("udp dport {port} goto vxlan-in"));
 
-    let mut output = vxlan_output_rules(host, &families, accept);
-    if !sealed_ports.is_empty() {
-        let encrypted = EncryptedRules::of(host, &families, tracked);
-        prerouting.extend(encrypted.received);
-        output.extend(encrypted.sent);
-    }
+    prerouting.extend(encrypted_port_rules(sealed_ports));
+
+    let output = vxlan_output_rules(host, &families, accept);
     chains.push(Chain::hooked(INET, "output", ["filter", "output", "raw"], output));
     prerouting
 }
 
-/// The rules for the packets of the encrypted tunnel.
-struct EncryptedRules {
-    received: Vec<String>,
-    sent: Vec<String>,
-}
-
-impl EncryptedRules {
-    /// Builds the rules that keep containers from the tunnel's ports, and that exempt the tunnel's
-    /// packets from conntrack unless they must be `tracked`.
-    fn of(host: &HostRules, families: &[LocalVteps], tracked: bool) -> Self {
-        let ports: Vec<_> = host.sealed_ports.iter().map(ToString::to_string).collect();
-        let ports = format!("{{ {} }}", ports.join(", "));
-        let mut received = Vec::new();
-        let mut sent = Vec::new();
-
-        // Encrypted packets are authenticated, so any source is allowed: peers may be behind NAT or
-        // change address. Only block containers on weft's own networks.
-        for prefix in [HOST_PREFIX, EXPOSED_PREFIX] {
-            let from_container = format!("udp dport {ports} iifname \"{prefix}*\"");
-            received.push(format!("{from_container} fib daddr type local counter drop"));
-        }
-
-        if !tracked {
-            // Match the header's version, and the two highest bytes of its packet counter.
-            let header = format!("@th,64,4 {} @th,176,16 0", weft_tunnel::key::VERSION);
-            for LocalVteps { ip, addresses, .. } in families {
-                received.push(format!("udp dport {ports} {header} {ip} daddr {addresses} notrack"));
-                sent.push(format!("udp sport {ports} {ip} saddr {addresses} notrack"));
-            }
-        }
-        Self { received, sent }
+/// Returns the rules that keep the containers on weft's networks from the encrypted tunnel's `ports`.
+///
+/// Encrypted packets are authenticated, so any other source is allowed: peers may be behind NAT or
+/// change address.
+fn encrypted_port_rules(ports: &BTreeSet<u16>) -> Vec<String> {
+    if ports.is_empty() {
+        return Vec::new();
     }
+
+    let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
+    let drop_from = |prefix| {
+        format!("udp dport {{ {ports} }} iifname \"{prefix}*\" fib daddr type local counter drop")
+    };
+    [HOST_PREFIX, EXPOSED_PREFIX].map(drop_from).into()
 }
 
 /// Returns the rules for the VXLAN packets that this host sends to its peers.
@@ -272,6 +254,13 @@ fn vxlan_input_chain(families: &[LocalVteps], accept: &str) -> Chain {
         }
     }
 
+    // A packet on its way to a peer must arrive from the direction of its source, so that a local
+    // workload cannot pose as another peer. Before Linux 5.19, the forward hook cannot check that.
+    for LocalVteps { ip, version, .. } in families {
+        let to_peer = format!("{ip} daddr @vteps{version} fib daddr type != local");
+        checks.push(format!("{to_peer} fib saddr . iif oif missing counter drop"));
+    }
+
     checks.extend([
         "fib daddr type != local accept".into(),
         // Accept VNIs that weft does not use. A packet too short to contain a VNI does not match,
@@ -313,11 +302,9 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     let mut forward = Vec::new();
     let mut chains = Vec::new();
 
-    // Never forward a VXLAN packet to a peer, which would trust it as coming from this host.
     if !host.local.is_empty() {
         forward.push(format!("th dport {port} jump vxlan-through"));
-        let to_peer = |(ip, n)| format!("udp dport {port} {ip} daddr @vteps{n} counter drop");
-        chains.push(Chain::new(INET, "vxlan-through", [("ip", 4), ("ip6", 6)].map(to_peer).into()));
+        chains.push(vxlan_forward_chain(port));
     }
 
     // Hand the uplinks' traffic to its own chains, so that each packet meets few matches on
@@ -337,6 +324,26 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     chains.extend(isolation_chains());
     chains.push(Chain::hooked(INET, "forward", ["filter", "forward", "mangle"], forward));
     chains
+}
+
+/// Builds the chain that drops the VXLAN packets for a peer, unless another peer has sent them.
+/// [`vxlan_input_chain`] has already dropped those whose source is forged.
+fn vxlan_forward_chain(port: u16) -> Chain {
+    let mut drops = Vec::new();
+    for (ip, version) in [("ip", 4), ("ip6", 6)] {
+        let reasons = [
+            format!("{ip} saddr != @vteps{version}"),
+            format!("iifname \"{HOST_PREFIX}*\""),
+            format!("iifname \"{EXPOSED_PREFIX}*\""),
+            // The source was not checked if only DNAT has turned this into a packet for a peer.
+            "ct status dnat".into(),
+        ];
+        for reason in reasons {
+            drops
+                .push(format!("udp dport {port} {ip} daddr @vteps{version} {reason} counter drop"));
+        }
+    }
+    Chain::new(INET, "vxlan-through", drops)
 }
 
 /// Returns the rules that drop packets which have an uplink's source address, but come from another
@@ -527,12 +534,8 @@ mod tests {
         let named = all.lines().filter(|line| line.contains("port { 6791"));
         let named: Vec<_> = named.map(|line| line.split(" comment").next().unwrap()).collect();
         insta::assert_snapshot!(named.join("\n").replace('\t', ""), @r#"
-        udp sport { 6791, 6792 } ip saddr { 192.0.2.1 } notrack
-        udp sport { 6791, 6792 } ip6 saddr { 2001:db8::1 } notrack
         udp dport { 6791, 6792 } iifname "wfu*" fib daddr type local counter drop
         udp dport { 6791, 6792 } iifname "wfx*" fib daddr type local counter drop
-        udp dport { 6791, 6792 } @th,64,4 1 @th,176,16 0 ip daddr { 192.0.2.1 } notrack
-        udp dport { 6791, 6792 } @th,64,4 1 @th,176,16 0 ip6 daddr { 2001:db8::1 } notrack
         "#);
     }
 

@@ -1,5 +1,6 @@
 use std::{net::IpAddr, time::Duration};
 
+use weft_model::VtepAddr;
 use weft_vxlan::{Namespace, Port};
 
 use crate::lab::{
@@ -228,6 +229,71 @@ fn masqueraded_workload_cannot_inject_into_peer() {
         run(&namespace, "nft delete table inet weft");
         inject(&workload, &net, "192.0.2.1");
         assert_eq!(arrivals(&counter), 3);
+    });
+}
+
+#[test]
+fn hub_forwards_vxlan_only_between_peers() {
+    in_lab(async |lab| {
+        let Hosts { one, two: hub, net, .. } = scene(lab).await;
+        let spoke = lab.namespace("spoke");
+        let workload = workload(lab, &hub);
+        run(
+            &hub.namespace,
+            &format!("ip link add wg0 type veth peer name eth0 netns {}", at(&spoke)),
+        );
+        run(&hub.namespace, "ip addr add 198.51.100.1/24 dev wg0 && ip link set wg0 up");
+        run(
+            &hub.namespace,
+            "for filter in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$filter; done",
+        );
+        run(
+            &spoke,
+            "ip addr add 198.51.100.3/24 dev eth0 && ip addr add 198.51.100.66/24 dev eth0",
+        );
+        run(&spoke, "ip link set eth0 up && ip route add default via 198.51.100.1");
+
+        hub.carry(&net, Underlay::V4);
+        for host in [&one, &hub] {
+            host.desire(|desired| {
+                desired.host.vteps.extend(["198.51.100.3".parse::<VtepAddr>().unwrap()])
+            });
+            eventually("the spoke is a peer", async || {
+                attempt(&host.namespace, "nft list set inet weft vteps4 | grep 198.51.100.3")
+                    .map(drop)
+            })
+            .await;
+        }
+        leads_out(&workload).await;
+        let inside = one.network_namespace(net.id());
+        let counter = PacketCounter::on(&inside, FORGED);
+        // Masquerade everything, so that host 1 would accept whatever the hub forwards.
+        run(&hub.namespace, "nft add rule ip engine post oifname eth0 masquerade");
+
+        inject(&spoke, &net, "192.0.2.1 local 198.51.100.3");
+        assert_eq!(arrivals(&counter), 3, "from a peer");
+
+        inject(&spoke, &net, "192.0.2.1 local 198.51.100.66");
+        assert_eq!(arrivals(&counter), 3, "from a machine beside the peer");
+
+        run(&workload, "ip addr add 198.51.100.3/32 dev eth0");
+        inject(&workload, &net, "192.0.2.1 local 198.51.100.3");
+        assert_eq!(arrivals(&counter), 3, "from a container with the peer's address");
+
+        run(
+            &hub.namespace,
+            "nft add chain ip engine pre '{ type nat hook prerouting priority -100; }'",
+        );
+        run(&hub.namespace, "nft add rule ip engine pre ip daddr 203.0.113.9 dnat to 192.0.2.1");
+        run(&hub.namespace, "conntrack -F");
+        inject(&workload, &net, "203.0.113.9 local 198.51.100.3");
+        assert_eq!(arrivals(&counter), 3, "from that container, through DNAT");
+
+        // Without the hub's rules its packets arrive, which proves that the injection works.
+        let StoppedHost { namespace, .. } = hub.crash().await;
+        run(&namespace, "nft delete table inet weft && conntrack -F");
+        inject(&workload, &net, "192.0.2.1 local 198.51.100.3");
+        assert_eq!(arrivals(&counter), 6);
     });
 }
 

@@ -35,7 +35,7 @@ fn strays(host: &Host) -> u64 {
 }
 
 #[test]
-fn tunnel_ports_block_containers_and_skip_conntrack() {
+fn tunnel_ports_block_containers_and_are_tracked() {
     in_lab(async |lab| {
         let (_wire, one, two) = lab.two_sealed_hosts(Underlay::V4);
         let mut net = Net::sealed(1, &[(1, 1)]);
@@ -45,7 +45,6 @@ fn tunnel_ports_block_containers_and_skip_conntrack() {
         one.attach(net.spec(1, &sandbox)).await;
         one.settled(net.id()).await;
         served(&one, &net).await;
-        // Flush the entries of probes that were sent before the `notrack` rules existed.
         run(&one.namespace, "conntrack -F");
         let tracked = || {
             let list = "conntrack -L -p udp 2>/dev/null | grep -o 'dport=[0-9]*' | sort -u";
@@ -79,10 +78,9 @@ fn tunnel_ports_block_containers_and_skip_conntrack() {
             })
             .await;
         }
-        // Conntrack tracks other traffic, but not tunnel traffic in either direction.
-        let found = tracked();
-        assert!(found.contains("dport=6700"), "{found}");
-        assert!(!found.contains("dport=679"), "{found}");
+        // A host that masquerades another member needs conntrack for the tunnel's packets.
+        let ports = tracked();
+        assert!(ports.contains("dport=6791") && ports.contains("dport=6792"), "{ports}");
 
         // A container may pick a tunnel's port as its source port, and still gets its reply.
         let _echo = Server::udp(bind(&two.namespace, 53), |request, _| Some(request.into()));

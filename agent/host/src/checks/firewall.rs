@@ -88,7 +88,7 @@ pub(crate) fn evaluate(
     let host = Namespace::current()?;
     let vtep = underlay_address::current(config, &host)?.into();
     let ifname = Underlay::of(vtep, &[], &host)?.ifname;
-    Ok(PortFilter::find(&host, vtep, &ifname, ports, peer)?)
+    Ok(PortFilter::find(&host, vtep, &ifname, ports, config.vxlan_port, peer)?)
 }
 
 /// Names another overlay that receives on weft's VXLAN port. Swarm counts even without a device,

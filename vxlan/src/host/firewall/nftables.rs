@@ -58,7 +58,7 @@ fn decode_chain(table: &Table, body: &[u8]) -> Chain {
     let family = table.family;
     let hook = nested(body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
     let kind = string(body, NFTA_CHAIN_TYPE);
-    // Give NAT chains no direction, because they never see tunnel packets, which are untracked.
+    // Give NAT chains no direction, because they never see VXLAN packets, which are untracked.
     let is_inbound =
         if kind == "nat" { None } else { hook.and_then(|hook| is_inbound(family, hook)) };
 

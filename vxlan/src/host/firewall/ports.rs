@@ -66,13 +66,15 @@ impl PortFilter {
         vtep: VtepAddr,
         ifname: &str,
         ports: &BTreeSet<u16>,
+        vxlan_port: u16,
         peer: Option<IpAddr>,
     ) -> Result<Vec<(Self, Option<PortDenial>)>, KernelError> {
         let mut tables = nftables::read(&mut Netfilter::open(host)?)?;
         tables.extend(legacy::read(host)?);
         let interface = Some((ifname, Netlink::in_host(host)?.index(ifname)?));
 
-        let packet = Packet { interface, source: peer, ..Packet::new(family(vtep)) };
+        let vxlan_port = Some(vxlan_port);
+        let packet = Packet { interface, source: peer, vxlan_port, ..Packet::new(family(vtep)) };
         let filters = tables.iter().flat_map(|table| {
             let chains = host_chains(table, packet.family)
                 .filter(move |(_, chain)| peer.is_none() || chain.hook == Some(NF_INET_LOCAL_IN));
@@ -179,10 +181,14 @@ fn ports_with(
         .collect_tree()
 }
 
-/// Returns the better access of a tracked and an untracked packet, because the agent turns
-/// conntrack on for the tunnel ports if the rules need it.
+/// Returns the access of `packet`. For VXLAN, that is the better of a tracked and an untracked
+/// packet's, because the agent turns conntrack on for that port if the rules need it.
 fn access(table: &Table, chain: &Chain, packet: Packet<'_>) -> Access {
     let tracked = evaluate(table, chain, Packet { state: STATE_NEW, ..packet });
+    if packet.vxlan_port != Some(packet.port) {
+        return tracked.access;
+    }
+
     let untracked = evaluate(table, chain, Packet { state: STATE_UNTRACKED, ..packet });
     tracked.access.max(untracked.access)
 }
@@ -315,10 +321,11 @@ fn ranges(ports: &BTreeSet<u16>, separator: char) -> Vec<String> {
     .collect()
 }
 
-/// Returns whether `table` admits tunnel packets only through rules for new connections, which do
+/// Returns whether `table` admits VXLAN packets only through rules for new connections, which do
 /// not match packets that bypass conntrack.
 pub(super) fn needs_tracking(table: &Table, host: &HostRules) -> bool {
-    let needs = |chain: &Chain, family: u8, port: u16| {
+    let port = host.vxlan_port;
+    let needs = |chain: &Chain, family: u8| {
         let [new, untracked] = [STATE_NEW, STATE_UNTRACKED]
             .map(|state| evaluate(table, chain, Packet { port, state, ..Packet::new(family) }));
         // With equal access, tracking still helps if more accept rules may match.
@@ -327,10 +334,11 @@ pub(super) fn needs_tracking(table: &Table, host: &HostRules) -> bool {
         untracked.access != Access::Open && tracking_helps
     };
 
-    let ports = || host.sealed_ports.iter().copied().chain([host.vxlan_port]);
-    host.local.iter().copied().map(family).any(|family| {
-        host_chains(table, family).any(|(_, chain)| ports().any(|port| needs(chain, family, port)))
-    })
+    host.local
+        .iter()
+        .copied()
+        .map(family)
+        .any(|family| host_chains(table, family).any(|(_, chain)| needs(chain, family)))
 }
 
 /// Iterates over the input and output chains that see packets of `family`.
@@ -355,12 +363,14 @@ struct Packet<'a> {
     source: Option<IpAddr>,
     port: u16,
     state: u32,
+    /// The only port whose packets may bypass conntrack, if known.
+    vxlan_port: Option<u16>,
 }
 
 impl Packet<'_> {
     /// Returns a tracked packet from an unknown sender, to a port that no rule names.
     fn new(family: u8) -> Self {
-        Self { family, interface: None, source: None, port: 0, state: STATE_NEW }
+        Self { family, interface: None, source: None, port: 0, state: STATE_NEW, vxlan_port: None }
     }
 }
 
@@ -660,6 +670,19 @@ mod tests {
             );
             assert_eq!(assess(&commands), (access, tracked), "{rules}");
         }
+    }
+
+    #[test]
+    fn rule_for_untracked_packets_opens_only_vxlan() {
+        let table = legacy::tests::table(
+            ":INPUT DROP; -A INPUT -m conntrack --ctstate UNTRACKED -j ACCEPT",
+        );
+        let packet = Packet { vxlan_port: Some(4789), ..Packet::new(NFPROTO_IPV4) };
+        let ports = [4789, 6790, 6791].into();
+
+        let (filter, _) =
+            PortFilter::of(&table, "INPUT", &table.chains["INPUT"], packet, &ports).unwrap();
+        assert_eq!(filter.closed, [6790, 6791].into());
     }
 
     #[test]

@@ -143,7 +143,8 @@ fn from_range_rules() -> Vec<String> {
 }
 
 /// Builds the rules for the host's untracked packets to the range. Tunnel packets stay unmarked,
-/// because they go to a peer, whose address may be in the range. All others go on to `classify`.
+/// because they go to a peer, whose address may be in the range. The encrypted tunnel's are
+/// untracked only if the operator exempts them. All other packets go on to `classify`.
 fn untracked_rules(host: &HostRules) -> Vec<String> {
     let mut rules = vec![format!("udp dport {} accept", host.vxlan_port)];
     rules.extend(host.sealed_ports.iter().map(|port| format!("udp sport {port} accept")));

@@ -6,18 +6,22 @@
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, mem, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 use weft_control::{
     Snapshot,
-    cluster::{Cluster, Readiness},
+    cluster::{Backend, Cluster, Readiness},
     request::Sandbox,
     services::labels::ServiceLabels,
     state::{EndpointState, LocalEndpoint, LocalState},
 };
 use weft_host::container::labels::engine_of;
-use weft_model::{CollectTree as _, Endpoint, EndpointId, Label, NetworkId};
+use weft_model::{CollectTree as _, Endpoint, EndpointId, Label, NetworkId, NodeId};
 use weft_shell::{ShellCommand, command};
 
 use crate::engines::{
@@ -75,9 +79,21 @@ pub(super) struct Exit {
     down_since: Millis,
     /// The time at which the service worked again.
     recovered: Option<Millis>,
-    /// The service's ready backends, with the time since which each has been ready.
+    /// The service's ready backends.
     #[serde(skip)]
-    ready: BTreeMap<EndpointId, Millis>,
+    ready: BTreeMap<EndpointId, ReadyRun>,
+    /// The nodes whose records were current when `ready` was last updated.
+    #[serde(skip)]
+    watched: BTreeSet<NodeId>,
+}
+
+/// The time for which a backend has been ready without interruption.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct ReadyRun {
+    first_seen: Millis,
+    /// Whether the backend became ready after the first crash, while its node was watched.
+    /// Otherwise it may have been ready for long before it was first seen.
+    is_new: bool,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -229,6 +245,7 @@ impl Ledger {
             down_since: now,
             recovered: None,
             ready: BTreeMap::new(),
+            watched: BTreeSet::new(),
         };
         if exit.ran < SHORT_RUN
             && let Some(previous) = self.last_crash_before(endpoint, started)
@@ -322,6 +339,7 @@ impl Exit {
 
         self.down_since = previous.down_since;
         self.ready.clone_from(&previous.ready);
+        self.watched.clone_from(&previous.watched);
         // If the same container has crashed again, assume the same cause. The finding then stays in
         // place until the engine has reported the cause of this exit.
         if previous.is_of(&self.endpoint) {
@@ -434,24 +452,41 @@ impl Exit {
             return false;
         }
 
-        // Record since when each backend has been ready without interruption.
-        let successor = self.successor(state);
-        let ready = group
-            .backends(cluster, successor)
-            .filter(|(_, readiness)| *readiness == Readiness::Ready);
-        let since = |id| self.ready.get(&id).copied().unwrap_or(now);
-        self.ready = ready.map(|(id, _)| (id, since(id))).collect_tree();
+        self.update_ready(cluster, &group, self.successor(state), now);
 
         // The service has recovered once a backend has been ready for long enough. Do not record
         // that while the engine is still restarting this container, because its crash would become
         // an outage if the other replicas were stopped.
-        let is_stable = |since: &Millis| now.saturating_sub(*since) >= self.stable_after();
-        if !is_restarting && self.ready.values().any(is_stable) {
+        if !is_restarting && self.ready.values().any(|run| self.is_stable(run, now)) {
             self.recovered = Some(now);
         }
 
         let is_old_job = self.may_be_job() && now.saturating_sub(self.at) >= JOB_RETENTION;
         !is_old_job
+    }
+
+    /// Records since when each backend of `group` has been ready.
+    fn update_ready(
+        &mut self,
+        cluster: &Cluster,
+        group: &Group,
+        successor: Option<EndpointId>,
+        now: Millis,
+    ) {
+        let before = mem::take(&mut self.ready);
+        for (backend, readiness) in group.backends(cluster, successor) {
+            if readiness == Readiness::Ready {
+                let id = backend.endpoint.id;
+                let is_new = Some(id) == successor || self.watched.contains(&backend.node);
+                let run = before.get(&id).copied().unwrap_or(ReadyRun { first_seen: now, is_new });
+                self.ready.insert(id, run);
+            }
+        }
+        self.watched = cluster.running().map(|member| member.id).collect_tree();
+    }
+
+    fn is_stable(&self, run: &ReadyRun, now: Millis) -> bool {
+        now.saturating_sub(run.first_seen) >= self.stable_after()
     }
 
     /// Returns this exit as a crash if the container failed, and its group has had no working
@@ -465,7 +500,7 @@ impl Exit {
         let successor = self.successor(state);
         let is_served = group
             .backends(cluster, successor)
-            .any(|(id, readiness)| self.is_replaced_by(id, readiness, now));
+            .any(|(backend, readiness)| self.is_replaced_by(backend.endpoint.id, readiness, now));
         if is_served || now.abs_diff(self.down_since) < GRACE {
             return None;
         }
@@ -483,9 +518,9 @@ impl Exit {
         let failure = self.failure?;
         let group = Group::of(cluster, &self.endpoint)?;
         let successor = self.successor(state);
-        let has_replica = group
-            .backends(cluster, successor)
-            .any(|(id, readiness)| Some(id) != successor && readiness == Readiness::Ready);
+        let has_replica = group.backends(cluster, successor).any(|(backend, readiness)| {
+            Some(backend.endpoint.id) != successor && readiness == Readiness::Ready
+        });
         let is_outage = self.crash(cluster, state, now).is_some();
         (has_replica && !is_outage).then(|| self.to_crash(group, failure, successor))
     }
@@ -502,8 +537,8 @@ impl Exit {
     }
 
     /// Returns whether `backend` keeps the service available despite this exit. Normally a ready or
-    /// starting backend suffices. In a crash loop, it must have been ready since before the first
-    /// crash, or for long enough to count as stable.
+    /// starting backend suffices. In a crash loop, a backend that has become ready since the first
+    /// crash may be about to crash too, so it counts only once it is stable.
     fn is_replaced_by(&self, backend: EndpointId, readiness: Readiness<'_>, now: Millis) -> bool {
         if !self.is_loop() {
             return matches!(
@@ -511,9 +546,7 @@ impl Exit {
                 Readiness::Ready | Readiness::CheckPending | Readiness::EnginePending
             );
         }
-        let has_lasted = |since: &Millis| {
-            *since <= self.down_since || now.saturating_sub(*since) >= self.stable_after()
-        };
+        let has_lasted = |run: &ReadyRun| !run.is_new || self.is_stable(run, now);
         readiness == Readiness::Ready && self.ready.get(&backend).is_some_and(has_lasted)
     }
 
@@ -564,7 +597,7 @@ impl Group {
         &'a self,
         cluster: &'a Cluster,
         returned: Option<EndpointId>,
-    ) -> impl Iterator<Item = (EndpointId, Readiness<'a>)> {
+    ) -> impl Iterator<Item = (Backend<'a>, Readiness<'a>)> {
         cluster.service(self.network, &self.service).into_iter().flat_map(move |service| {
             let members = service.backends().filter(move |backend| {
                 service.definition().is_some() || backend.endpoint.project() == self.project
@@ -575,9 +608,9 @@ impl Group {
                 let is_pending =
                     matches!(readiness, Readiness::CheckPending | Readiness::EnginePending);
                 if Some(id) == returned && !is_pending {
-                    (id, Readiness::Ready)
+                    (backend, Readiness::Ready)
                 } else {
-                    (id, readiness)
+                    (backend, readiness)
                 }
             })
         })

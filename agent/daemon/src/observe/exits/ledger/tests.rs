@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use weft_control::fixture::{Builder, network, node_id, state_with};
-use weft_model::Network;
+use weft_model::{Liveness, Network};
 
 use super::*;
 
@@ -76,6 +76,52 @@ fn crash_loop_beside_a_working_replica_is_no_outage() {
     host.assert_for(3 * STABLE, Some(false));
     host.replica = None;
     assert!(host.is_down());
+}
+
+#[test]
+fn replica_that_is_first_seen_after_the_warm_up_prevents_an_outage() {
+    let mut host = Host::with_database();
+    host.replica = Some("shop");
+    host.is_warming_up = true;
+    host.crash_for(GRACE, None);
+
+    host.is_warming_up = false;
+    host.crash_for(2 * STABLE, Some(false));
+}
+
+#[test]
+fn replica_on_a_host_that_is_reached_late_ends_an_outage_at_once() {
+    let mut host = Host::with_database();
+    host.replica = Some("shop");
+    host.peer = Liveness::Suspect;
+    host.crash_for(2 * GRACE, None);
+    assert!(host.is_down());
+
+    host.peer = Liveness::Alive;
+    host.crash_for(2 * STABLE, Some(false));
+}
+
+#[test]
+fn restart_of_the_agent_in_a_crash_loop_raises_no_outage() {
+    let mut host = Host::with_database();
+    host.replica = Some("shop");
+    host.crash_for(2 * GRACE, Some(false));
+    host.exit(Phase::Restarting, CRASHED);
+
+    let stored = serde_json::to_string(&host.ledger.failed_exits()).unwrap();
+    host.ledger = Ledger::new(serde_json::from_str(&stored).unwrap(), Arc::default());
+    host.assert_for(2 * STABLE, Some(false));
+}
+
+#[test]
+fn replica_that_starts_during_a_crash_loop_counts_once_it_is_stable() {
+    let mut host = Host::with_database();
+    host.crash_for(2 * GRACE, None);
+    host.exit(Phase::Restarting, CRASHED);
+
+    host.replica = Some("shop");
+    host.assert_for(STABLE, Some(true));
+    host.assert_for(STABLE, Some(false));
 }
 
 #[test]
@@ -191,6 +237,9 @@ struct Host {
     starts: u8,
     is_server: bool,
     is_drained: bool,
+    is_warming_up: bool,
+    /// The liveness of node 2.
+    peer: Liveness,
     /// The project of a replica on node 2.
     replica: Option<&'static str>,
     now: Millis,
@@ -207,6 +256,8 @@ impl Host {
             starts: 0,
             is_server: true,
             is_drained: false,
+            is_warming_up: false,
+            peer: Liveness::Alive,
             replica: None,
             now: 1 << 40,
         };
@@ -238,6 +289,16 @@ impl Host {
             &self.last,
             Some(Account { phase, ending, is_server: self.is_server, is_removed: false }),
         );
+    }
+
+    /// Lets the container crash and restart every second, and checks whether the service is down.
+    #[track_caller]
+    fn crash_for(&mut self, time: Millis, is_down: Option<bool>) {
+        for _ in 0..time / 1000 {
+            self.exit(Phase::Restarting, CRASHED);
+            self.assert_for(1000, is_down);
+            self.start();
+        }
     }
 
     /// Advances the time, and checks at each step whether the service is down.
@@ -274,6 +335,7 @@ impl Host {
     fn follow(&mut self) -> Arc<Cluster> {
         let mut cluster = Builder::default().node(1).node(2).network(1, &self.network);
         cluster = cluster.change_node(1, |it| it.draining = self.is_drained);
+        cluster = cluster.change(2, |member| member.liveness = self.peer);
         let own =
             attached(&self.state).map(|it| (1, it.endpoint.ips().next().unwrap().to_string()));
         let own = own.map(|(node, ip)| (node, ip, "shop"));
@@ -285,7 +347,7 @@ impl Host {
             me: node_id(1),
             cluster: Arc::new(cluster.build()),
             state: Arc::new(self.state.clone()),
-            warming_up: false,
+            warming_up: self.is_warming_up,
             disk_failure: None,
             unpublished: [].into(),
             disconnected: [].into(),

@@ -5,6 +5,7 @@
 
 pub(crate) mod nat_range;
 pub(crate) mod disk_space;
+pub(crate) mod echo;
 pub(crate) mod firewall;
 pub(crate) mod http;
 pub mod orphans;

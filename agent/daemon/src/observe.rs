@@ -18,8 +18,16 @@ pub(crate) mod denied_requests;
 pub(crate) mod exits;
 pub(crate) mod limits;
 
-use weft_control::cluster::Cluster;
-use weft_model::{Label, NodeId};
+use std::collections::BTreeSet;
+
+use weft_control::{Snapshot, cluster::Cluster};
+use weft_model::{CollectTree as _, Label, NodeId};
+
+/// Returns all members except this node.
+pub(crate) fn peers_of(snapshot: &Snapshot) -> BTreeSet<NodeId> {
+    let members = snapshot.cluster.members().map(|member| member.id);
+    members.filter(|id| *id != snapshot.me).collect_tree()
+}
 
 /// Returns a node's name, or its short ID if its record has not been received.
 pub(crate) fn label(cluster: &Cluster, node: NodeId) -> Label {

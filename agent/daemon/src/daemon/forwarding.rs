@@ -2,7 +2,7 @@
 //! whether the peer's kernel still forwards VXLAN packets. Gossip's failure detector tests whether
 //! the peer's agent responds. Together they distinguish a stopped agent from a dead host.
 
-mod echo;
+mod pings;
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -13,7 +13,7 @@ use weft_gossip::Gossip;
 use weft_model::{AgentLiveness, ClusterView, CollectTree as _, NodeId};
 use weft_vxlan::DataPlane;
 
-use self::echo::Pings;
+use self::pings::Pings;
 
 /// Tells the path probes which peer agents are alive, and tells the failure detector which peers
 /// reply to path probes. Runs until `stop` is cancelled.

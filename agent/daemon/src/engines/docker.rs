@@ -204,8 +204,11 @@ impl Handle {
     /// host. Returns the networks that Docker still lacks.
     ///
     /// The record of `network` need not have reached this node yet.
-    pub(crate) async fn wait_until_added(&self, network: Option<NetworkId>) -> Vec<NetworkId> {
-        self.driver.wait_until_added(network).await.unwrap_or_default()
+    pub(crate) async fn wait_until_added(
+        &self,
+        network: Option<NetworkId>,
+    ) -> Result<Vec<NetworkId>, Refusal> {
+        self.driver.wait_until_added(network).await
     }
 
     /// Returns whether a Docker daemon is running. A daemon that does not answer a ping within a

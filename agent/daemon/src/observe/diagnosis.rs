@@ -14,13 +14,11 @@ mod forwarded;
 
 mod path;
 
-mod remote;
-
 mod trace;
 mod container;
 mod ping;
 mod last_seen;
-mod echo;
+mod remote;
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,6 +28,7 @@ use weft_host::{checks::Steps, config::Config};
 use weft_model::{EndpointId, Protocol};
 use weft_vxlan::Namespace;
 
+pub(crate) use self::remote::{Question, Silence};
 use crate::observe::status::Report;
 
 /// A handle for running diagnostics. Cheap to clone.

@@ -3,19 +3,15 @@
 
 mod packet_loss;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use tokio::{task::JoinSet, time};
 use weft_api::types::Note;
 use weft_model::Label;
 
 use super::{
-    cluster_findings::{MAX_BYTES, PEER_TIMEOUT, shorten},
+    cluster_findings::{shorten, status_question},
     diagnosis::Diagnosis,
-    label,
+    label, peers_of,
     status::Report,
 };
 
@@ -44,21 +40,15 @@ impl Diagnosis {
     pub(crate) async fn cluster_notes(&self) -> Vec<Note> {
         let snapshot = self.report.snapshot();
         let cluster = &snapshot.cluster;
-        let peers = cluster.members().map(|member| member.id).filter(|id| *id != snapshot.me);
+        let peers = peers_of(&snapshot);
+        let question = status_question("/v1/notes/local");
 
-        let mut reads = JoinSet::new();
-        for peer in peers.filter(|peer| cluster.agent(*peer).is_running()) {
-            let this = self.clone();
-            let snapshot = Arc::clone(&snapshot);
-            reads.spawn(async move {
-                let read = this.read_at_most(&snapshot, peer, "/v1/notes/local", MAX_BYTES);
-                let notes = time::timeout(PEER_TIMEOUT, read).await.ok().and_then(Result::ok);
-                (label(&snapshot.cluster, peer), notes.unwrap_or_default())
-            });
+        let mut by_host = vec![(label(cluster, snapshot.me), self.report.local_notes())];
+        for (peer, answer) in self.ask_all(&snapshot, peers, &question).await {
+            if let Ok(notes) = answer {
+                by_host.push((label(cluster, peer), notes));
+            }
         }
-
-        let mut by_host = reads.join_all().await;
-        by_host.push((label(cluster, snapshot.me), self.report.local_notes()));
         merge(by_host).collect()
     }
 }

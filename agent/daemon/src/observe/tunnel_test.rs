@@ -16,7 +16,10 @@ use weft_model::{CollectTree as _, Network, NodeId};
 
 pub(crate) use self::reading::TunnelReading;
 use self::reading::{Paths, Replies};
-use super::{diagnosis::Diagnosis, label};
+use super::{
+    diagnosis::{Diagnosis, Question, Silence},
+    label,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,16 +34,12 @@ impl Diagnosis {
 
         // Tunnel keys are exchanged over the QUIC session between two agents. In a large cluster,
         // two agents may not have had a session yet, so open one with an arbitrary request.
-        let mut dials = JoinSet::new();
-        for peer in status.peers.iter().filter(|peer| !peer.confirmed).map(|peer| peer.node_id) {
-            if snapshot.cluster.agent(peer).is_running() && self.carrier.sessions(peer).is_empty() {
-                let this = self.clone();
-                dials.spawn(async move {
-                    this.read::<IgnoredAny>(&this.report.snapshot(), peer, "/v1/notes/local").await
-                });
-            }
-        }
-        let _ = time::timeout(DIAL_TIMEOUT, dials.join_all()).await;
+        let unconfirmed =
+            status.peers.iter().filter(|peer| !peer.confirmed).map(|peer| peer.node_id);
+        let undialled =
+            unconfirmed.filter(|peer| self.carrier.sessions(*peer).is_empty()).collect_tree();
+        let dial = Question { timeout: DIAL_TIMEOUT, ..Question::new("/v1/notes/local") };
+        self.ask_all::<IgnoredAny>(&snapshot, undialled, &dial).await;
 
         if let Ok(tunnel) = self.report.encryption.tunnel() {
             tunnel.probe_all();
@@ -134,21 +133,17 @@ impl Diagnosis {
     /// `READ_TIMEOUT`.
     async fn read_tunnel(&self, host: NodeId) -> Result<TunnelReading, String> {
         let snapshot = self.report.snapshot();
-        if host == snapshot.me {
-            return Ok(self.probe_tunnel().await);
-        }
-        if !snapshot.cluster.agent(host).is_running() {
-            return Err(verdict::silence(&snapshot.cluster, host));
-        }
-
         let deadline = Instant::now() + READ_TIMEOUT;
-        while Instant::now() < deadline {
-            let read = self.read(&snapshot, host, "/v1/encryption/probes");
-            match time::timeout_at(deadline, read).await {
-                Ok(Ok(reading)) => return Ok(reading),
-                Ok(Err(_)) | Err(_) => time::sleep(POLL_INTERVAL).await,
+        loop {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            let question = Question { timeout, ..Question::new("/v1/encryption/probes") };
+            match self.ask(&snapshot, host, &question).await {
+                Ok(reading) => return Ok(reading),
+                Err(Silence::Failed(_)) if Instant::now() < deadline => {
+                    time::sleep(POLL_INTERVAL).await;
+                }
+                Err(_) => return Err(verdict::silence(&snapshot.cluster, host)),
             }
         }
-        Err(verdict::silence(&snapshot.cluster, host))
     }
 }

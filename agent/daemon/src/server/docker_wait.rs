@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use axum::extract::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
-use tokio::{task::JoinSet, time};
+use tokio::time;
 use weft_api::types::NetworkStatus;
 use weft_control::{
     Snapshot,
@@ -17,6 +17,7 @@ use weft_model::NetworkId;
 use super::{Answer, Api, Json};
 use crate::{
     engines::docker,
+    observe::{diagnosis::Question, peers_of},
     server::{extract::Params, routes::routes},
     snapshots::Input,
 };
@@ -71,7 +72,7 @@ async fn wait_until_added(
     if network.is_none() && docker.is_running().await {
         wait_for_records(api).await?;
     }
-    let missing = docker.wait_until_added(network).await;
+    let missing = docker.wait_until_added(network).await.map_err(|refusal| refusal.message)?;
     if missing.is_empty() {
         return Ok(());
     }
@@ -116,23 +117,10 @@ pub(super) async fn once_in_docker(api: &Api, id: NetworkId) -> Result<NetworkSt
         return Ok(status);
     }
 
-    let mut waits = JoinSet::new();
-    if let Some(docker) = api.docker.clone() {
-        waits.spawn(async move { drop(docker.wait_until_added(Some(id)).await) });
-    }
-    let peers =
-        snapshot.cluster.members().map(|member| member.id).filter(|node| *node != snapshot.me);
-    for peer in peers.filter(|peer| snapshot.cluster.agent(*peer).is_running()) {
-        let diagnosis = api.diagnosis.clone();
-        let snapshot = api.report.snapshot();
-        waits.spawn(async move {
-            let path = format!("/v1/docker/wait?network={id}");
-            if let Err(refusal) = diagnosis.read::<IgnoredAny>(&snapshot, peer, &path).await {
-                tracing::debug!(%refusal, "failed to wait for a peer's Docker daemon");
-            }
-        });
-    }
-
-    let _ = time::timeout(TIMEOUT, waits.join_all()).await;
+    let local = async { api.docker.as_ref()?.wait_until_added(Some(id)).await.ok() };
+    let question =
+        Question { timeout: TIMEOUT, ..Question::new(format!("/v1/docker/wait?network={id}")) };
+    let remote = api.diagnosis.ask_all::<IgnoredAny>(&snapshot, peers_of(&snapshot), &question);
+    let _ = tokio::join!(time::timeout(TIMEOUT, local), remote);
     Ok(status)
 }

@@ -58,7 +58,7 @@ async fn suggestion(
     let others = with.iter().flat_map(|names| names.split(','));
     let networks: Vec<_> = [network.as_str()].into_iter().chain(others).collect();
     let clusters: Vec<_> = cluster.iter().flat_map(|list| list.split(';')).collect();
-    Ok(Json(api.diagnosis.suggestion(&networks, since, &clusters, api.docker.as_ref()).await?))
+    Ok(Json(api.diagnosis.suggestion(&networks, since, &clusters).await?))
 }
 
 async fn local_servers(
@@ -69,9 +69,7 @@ async fn local_servers(
 }
 
 async fn local_starts(State(api): State<Api>, Params(query): Params<StartQuery>) -> Json<Starts> {
-    let snapshot = api.report.snapshot();
-    let starts = api.diagnosis.starts(&snapshot, snapshot.me, api.docker.as_ref(), query).await;
-    Json(starts.unwrap_or_default())
+    Json(api.report.recorder.starts(api.docker.as_ref(), query).await)
 }
 
 async fn audits(

@@ -1,6 +1,6 @@
 //! Serves the metrics of any agent at `/metrics/NODE`, so that a scraper needs only one listener.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -18,11 +18,12 @@ use weft_control::{
 use super::extract::Refused;
 use crate::{
     observe::{diagnosis::Diagnosis, metrics::Format},
-    peer_reads::{METRICS, reader},
+    peer_reads::METRICS,
 };
 
 /// The maximum number of scrapes in progress. Further clients wait.
 const MAX_SCRAPES: usize = 32;
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn routes(diagnosis: Diagnosis) -> Router {
     let state = (diagnosis, Arc::new(Semaphore::new(MAX_SCRAPES)));
@@ -37,16 +38,7 @@ async fn scrape(
     let snapshot = diagnosis.report.snapshot();
     let id = lookup::node(&snapshot.cluster, &node)?.id;
 
-    let read = if id == snapshot.me {
-        reader(diagnosis.config.socket.clone())(METRICS.into()).await
-    } else if let Some(peer) = snapshot.cluster.node(id)
-        && snapshot.cluster.agent(id).is_running()
-    {
-        diagnosis.carrier.read(id, peer.address, METRICS).await.map_err(|why| why.to_string())
-    } else {
-        Err("its agent is stopped or unreachable".to_owned())
-    };
-
+    let read = diagnosis.ask_for_text(&snapshot, id, METRICS, TIMEOUT).await;
     let text = read.map_err(|why| {
         let name = snapshot.cluster.node_name(id);
         let message = format!("cannot read the metrics of node {name}: {why}");

@@ -25,7 +25,10 @@ impl Diagnosis {
             host::check(&mut host_steps, &config, true);
             host_steps.into_inner()
         });
-        steps.extend(examined.await.unwrap_or_default());
+        match examined.await {
+            Ok(results) => steps.extend(results),
+            Err(error) => steps.unknown("host", format!("the checks of this host failed: {error}")),
+        }
 
         self.check_routing(&mut steps).await;
         check_families(&mut steps, &snapshot);
@@ -48,7 +51,7 @@ impl Diagnosis {
         let mut checks = JoinSet::new();
         for node in ids.iter().copied().take(MAX_CHECKED) {
             let diagnosis = self.clone();
-            checks.spawn(async move { diagnosis.underlay(node).await.unwrap_or_default() });
+            checks.spawn(async move { diagnosis.underlay(node).await });
         }
         let mut results: Vec<Step> = checks.join_all().await.into_iter().flatten().collect();
         results.sort_by(|a, b| a.evidence.cmp(&b.evidence));

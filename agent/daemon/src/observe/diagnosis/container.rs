@@ -17,14 +17,11 @@ use weft_model::{Chain, EndpointId, Label, NodeId};
 use weft_shell::command;
 use weft_vxlan::{Namespace, NamespaceError};
 
-use super::{
-    Diagnosis, Port,
-    echo::{Echo, echo},
-    in_query,
-    last_seen::unexplained,
-    milliseconds, sandbox_of,
+use super::{Diagnosis, Port, in_query, last_seen::unexplained, milliseconds, sandbox_of};
+use crate::{
+    health::connections::listening,
+    host::echo::{Echo, echo},
 };
-use crate::health::connections::listening;
 
 /// The timeout of a test DNS query.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);

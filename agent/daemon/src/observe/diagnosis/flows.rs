@@ -1,35 +1,23 @@
 //! Collects the flows of all hosts, for `weft flows`, `weft policy suggest` and the service map.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
-use tokio::task::JoinSet;
-use weft_api::types::{FlowGap, FlowGapReason, FlowReport, Suggestion};
+use weft_api::types::{FlowGapReason, FlowReport, Suggestion};
 use weft_control::{
-    HOST_SANDBOX, Snapshot,
+    HOST_SANDBOX,
     cluster::{Cluster, lookup},
     refusal::{Refusal, RefusalKind},
 };
 use weft_flows::{FlowQuery, Hints, gap, is_recorded, recorded, servers::Servers};
-use weft_model::{CollectTree as _, Label, Network, NetworkId, NodeId};
+use weft_model::{CollectTree as _, Label, Network, NetworkId, Node};
 use weft_shell::command;
 use weft_storage::off_worker;
 
-use super::Diagnosis;
-use crate::engines::docker;
+use super::{Diagnosis, Question, Silence};
 use crate::observe::{
-    flows::{
-        judged,
-        peers::{known_gap, peers},
-        servers::{self, ServerQuery},
-    },
+    flows::{judged, peers::peers, servers::ServerQuery},
     label,
 };
-
-const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Diagnosis {
     /// Returns the flows of all hosts.
@@ -41,20 +29,25 @@ impl Diagnosis {
     pub(crate) async fn flows(&self, query: &FlowQuery) -> Result<FlowReport, Refusal> {
         let snapshot = self.report.snapshot();
         let networks = recorded(&snapshot.cluster, query)?;
-        // A query can name only one network. For several, request all and filter the responses.
-        let network = (networks.len() == 1).then(|| networks[0].id.to_string());
+        let cluster = &snapshot.cluster;
 
-        let mut reads = JoinSet::new();
-        for peer in peers(&snapshot, &networks) {
-            let this = self.clone();
-            let snapshot = Arc::clone(&snapshot);
-            let query = FlowQuery { network: network.clone(), ..query.clone() };
-            reads.spawn(async move { this.flows_of(&snapshot, peer, &query).await });
+        let mut peers = peers(&snapshot, &networks);
+        let outdated: Vec<_> = peers
+            .extract_if(.., |peer| cluster.node(*peer).is_some_and(Node::is_outdated))
+            .collect();
+        let question = flows_question(query, &networks);
+        let (local, answers) = tokio::join!(
+            self.report.recorder.unjudged(query),
+            self.ask_all::<FlowReport>(&snapshot, peers, &question)
+        );
+
+        let mut report = local?;
+        for peer in outdated {
+            let why = "it is more than one release behind; upgrade weft there";
+            report.gaps.push(gap(&label(cluster, peer), FlowGapReason::Outdated, why));
         }
-
-        let mut report = self.report.recorder.unjudged(query).await?;
-        for read in reads.join_all().await {
-            match read {
+        for (peer, answer) in answers {
+            match answer {
                 Ok(mut remote) => {
                     // Keep only the records of the selected networks. This also drops the peer's
                     // host-local bridge networks, whose names may clash with those on other hosts.
@@ -64,7 +57,10 @@ impl Diagnosis {
                     remote.lookups.retain(|lookup| is_selected(lookup.network_id));
                     report.merge(FlowReport { recorded: Vec::new(), ..remote });
                 }
-                Err(gap) => report.gaps.push(gap),
+                Err(silence) => {
+                    let node = label(cluster, peer);
+                    report.gaps.push(gap(&node, FlowGapReason::Unreachable, &silence.to_string()));
+                }
             }
         }
 
@@ -82,7 +78,6 @@ impl Diagnosis {
         names: &[&str],
         since: Option<u64>,
         clusters: &[&str],
-        docker: Option<&docker::Handle>,
     ) -> Result<Suggestion, Refusal> {
         let cluster = Arc::clone(&self.report.snapshot().cluster);
         let networks = recording_networks(&cluster, names)?;
@@ -91,13 +86,13 @@ impl Diagnosis {
         // Collect the hints from which the members of clustered applications are recognised.
         let named = clusters.iter().map(|text| weft_flows::named(&cluster, &requested, text));
         let mut hints = Hints { named: named.collect::<Result<_, _>>()?, ..Hints::default() };
-        let mut unread_nodes = BTreeSet::new();
+        let mut unread_nodes = BTreeMap::new();
         for network in &requested {
-            unread_nodes.extend(self.add_servers(network.id, docker, &mut hints.servers).await);
+            unread_nodes.extend(self.add_servers(network.id, &mut hints.servers).await);
         }
 
         let (report, periods) = self.observe_with_related(&cluster, &requested, since).await?;
-        let start_warnings = self.unseen_starts(&networks, since, &report.exited, docker).await;
+        let start_warnings = self.unseen_starts(&networks, since, &report.exited).await;
 
         let suggest = move || {
             let requested: Vec<_> = networks.iter().map(AsRef::as_ref).collect();
@@ -105,10 +100,10 @@ impl Diagnosis {
         };
         let mut suggestion = off_worker(suggest).await?;
         suggestion.warnings.extend(start_warnings);
-        suggestion.warnings.extend(unread_nodes.iter().map(|node| {
+        suggestion.warnings.extend(unread_nodes.iter().map(|(node, why)| {
             format!(
-                "cannot recognise the members of clusters on {node}, whose agent is unreachable; \
-                 name them with --cluster"
+                "cannot recognise the members of clusters on {node} ({why}); name them with \
+                 --cluster"
             )
         }));
 
@@ -143,90 +138,47 @@ impl Diagnosis {
     }
 
     /// Asks each node for the details of its containers on `network`, such as their listening
-    /// ports, and adds them to `servers`. Returns the names of the nodes that did not respond.
+    /// ports, and adds them to `servers`. Returns the name of each node that did not respond, with
+    /// the reason.
     async fn add_servers(
         &self,
         network: NetworkId,
-        docker: Option<&docker::Handle>,
         servers: &mut Servers,
-    ) -> Vec<String> {
+    ) -> Vec<(String, Silence)> {
         let snapshot = self.report.snapshot();
-        let containers = snapshot
-            .cluster
-            .endpoints(network)
-            .filter(|placed| placed.endpoint.sandbox != HOST_SANDBOX);
-        let nodes: BTreeSet<_> = containers.map(|placed| placed.node).collect_tree();
-        let reads = nodes
-            .iter()
-            .map(|node| self.servers(*node, docker, ServerQuery { network, endpoint: None }));
-        let reads: Vec<_> = reads.into_iter().collect();
+        let cluster = &snapshot.cluster;
+        let containers =
+            cluster.endpoints(network).filter(|placed| placed.endpoint.sandbox != HOST_SANDBOX);
+        let nodes = containers.map(|placed| placed.node).collect_tree();
+        let question = Question::new(ServerQuery { network, endpoint: None }.path());
 
         let mut unread = Vec::new();
-        for (node, read) in nodes.iter().zip(futures::future::join_all(reads).await) {
-            let Some(mut read) = read else {
-                unread.push(snapshot.cluster.node_name(*node));
-                continue;
-            };
-            // Accept only the containers that are on the responding node.
-            let hosted = snapshot.cluster.endpoints(network).filter(|placed| placed.node == *node);
-            servers.extend(hosted.filter_map(|placed| read.remove_entry(&placed.endpoint.id)));
+        for (node, answer) in self.ask_all::<Servers>(&snapshot, nodes, &question).await {
+            match answer {
+                Ok(mut read) => {
+                    // Accept only the containers that are on the responding node.
+                    let hosted = cluster.endpoints(network).filter(|placed| placed.node == node);
+                    servers
+                        .extend(hosted.filter_map(|placed| read.remove_entry(&placed.endpoint.id)));
+                }
+                Err(silence) => unread.push((cluster.node_name(node), silence)),
+            }
         }
         unread
     }
+}
 
-    /// Fetches the details, such as listening ports, of the containers on `node` that `query`
-    /// selects. Returns `None` if the node does not respond.
-    pub(crate) async fn servers(
-        &self,
-        node: NodeId,
-        docker: Option<&docker::Handle>,
-        query: ServerQuery,
-    ) -> Option<Servers> {
-        let snapshot = self.report.snapshot();
-        if node == snapshot.me {
-            return Some(servers::read(&snapshot, docker, query).await);
-        }
-        if !snapshot.cluster.agent(node).is_running() {
-            return None;
-        }
-
-        let mut path = format!("/v1/flows/servers?network={}", query.network);
-        if let Some(id) = query.endpoint {
-            path += &format!("&endpoint={id}");
-        }
-        tokio::time::timeout(PEER_TIMEOUT, self.read(&snapshot, node, &path)).await.ok()?.ok()
+/// Returns the question for the flows that a peer has recorded on `networks`.
+fn flows_question(query: &FlowQuery, networks: &[&Arc<Network>]) -> Question {
+    let mut path = format!("/v1/flows/local?denied={}", query.denied);
+    // A query can name only one network. For several, request all and filter the responses.
+    if let [network] = networks {
+        path += &format!("&network={}", network.id);
     }
-
-    /// Fetches the flows that `peer` has recorded, or returns a gap that explains why they are
-    /// missing.
-    async fn flows_of(
-        &self,
-        snapshot: &Snapshot,
-        peer: NodeId,
-        query: &FlowQuery,
-    ) -> Result<FlowReport, FlowGap> {
-        let cluster = &snapshot.cluster;
-        let node = label(cluster, peer);
-        if let Some(gap) = known_gap(cluster, peer) {
-            return Err(gap);
-        }
-
-        let mut path = format!("/v1/flows/local?denied={}", query.denied);
-        if let Some(network) = &query.network {
-            path += &format!("&network={network}");
-        }
-        if let Some(since) = query.since {
-            path += &format!("&since={since}");
-        }
-
-        let read = tokio::time::timeout(PEER_TIMEOUT, self.read(snapshot, peer, &path)).await;
-        let why = match read {
-            Ok(Ok(report)) => return Ok(report),
-            Ok(Err(refusal)) => refusal.message,
-            Err(_) => format!("its agent did not respond within {} s", PEER_TIMEOUT.as_secs()),
-        };
-        Err(gap(&node, FlowGapReason::Unreachable, &why))
+    if let Some(since) = query.since {
+        path += &format!("&since={since}");
     }
+    Question::new(path)
 }
 
 /// Fills in for how many seconds each network of `suggestion` was observed.

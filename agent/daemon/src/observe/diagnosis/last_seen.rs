@@ -18,10 +18,8 @@ use tokio::task::spawn_blocking;
 use weft_model::Network;
 use weft_vxlan::Namespace;
 
-use super::{
-    Diagnosis,
-    echo::{EchoError, ping_once},
-};
+use super::Diagnosis;
+use crate::host::echo::{EchoError, ping_once};
 
 /// The remedy for a loss whose cause no check has found.
 pub(super) fn unexplained(to: IpAddr) -> String {

@@ -12,12 +12,11 @@ use weft_host::checks::{Steps, firewall};
 use weft_model::NodeId;
 use weft_vxlan::{NamespaceError, RouteQuery, VxlanPathState};
 
-use super::{
-    Diagnosis,
-    echo::{SMALL, echo},
-    milliseconds,
+use super::{Diagnosis, milliseconds};
+use crate::{
+    host::echo::{SMALL, echo},
+    observe::{causes::Cause, status::path_status},
 };
-use crate::observe::{causes::Cause, status::path_status};
 
 /// The timeout of a TCP probe, in which the kernel sends at least three SYN packets.
 const TIMEOUT: Duration = Duration::from_millis(3200);

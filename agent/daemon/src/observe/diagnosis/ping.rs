@@ -16,12 +16,8 @@ use weft_control::{
 use weft_host::checks::Steps;
 use weft_model::{Chain, Liveness, Network, Node, NodeId};
 
-use super::{
-    Diagnosis, Port,
-    echo::{Echo, echo},
-    last_seen::unexplained,
-    milliseconds, sandbox_of,
-};
+use super::{Diagnosis, Port, last_seen::unexplained, milliseconds, sandbox_of};
+use crate::host::echo::{Echo, echo};
 
 /// The maximum number of shared networks, or of containers with the same name, to test.
 const MAX_TARGETS: usize = 4;
@@ -154,15 +150,11 @@ impl Diagnosis {
 
     /// Pings a peer's underlay address with packets up to the smaller of the two hosts' MTUs. An
     /// unknown node gives an inconclusive step.
-    ///
-    /// # Errors
-    ///
-    /// Currently never fails.
-    pub async fn underlay(&self, node: NodeId) -> Result<Vec<Step>, Refusal> {
+    pub(super) async fn underlay(&self, node: NodeId) -> Vec<Step> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);
         self.ping_underlay(&mut steps, &snapshot, node).await;
-        Ok(steps.into_inner())
+        steps.into_inner()
     }
 
     /// Runs the checks that the peer `node` requests for its own ping or trace. With a `port`,

@@ -28,13 +28,10 @@ use weft_shell::command;
 use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
-    Diagnosis, Port,
-    container::UNANSWERED_QUERY,
-    echo::{SMALL, echo},
-    in_query, milliseconds,
-    ping::not_found,
+    Diagnosis, Port, container::UNANSWERED_QUERY, in_query, milliseconds, ping::not_found,
     sandbox_of,
 };
+use crate::host::echo::{SMALL, echo};
 
 /// The maximum number of addresses per name, and of backends per service, to follow.
 const MAX_FOLLOWED: usize = 4;

@@ -30,6 +30,13 @@ pub(crate) struct ServerQuery {
     pub(crate) endpoint: Option<EndpointId>,
 }
 
+impl ServerQuery {
+    pub(crate) fn path(&self) -> String {
+        let endpoint = self.endpoint.map_or_default(|id| format!("&endpoint={id}"));
+        format!("/v1/flows/servers?network={}{endpoint}", self.network)
+    }
+}
+
 /// Reads this host's containers. Omits those that have exited.
 pub(crate) async fn read(
     snapshot: &Snapshot,

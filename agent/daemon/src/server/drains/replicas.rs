@@ -6,9 +6,13 @@ use std::{mem, net::SocketAddr};
 
 use weft_api::types::{DrainPeer, DrainStatus};
 use weft_control::cluster::Cluster;
+use weft_flows::servers::Servers;
 use weft_model::{DrainCause, Endpoint, EndpointId};
 
-use crate::{observe::flows::servers::ServerQuery, server::Api};
+use crate::{
+    observe::{diagnosis::Question, flows::servers::ServerQuery},
+    server::Api,
+};
 
 /// Moves the direct connections of replicas from the `peers` of each drain to its `replicas`.
 pub(super) async fn exclude(api: &Api, mut drains: Vec<DrainStatus>) -> Vec<DrainStatus> {
@@ -61,7 +65,9 @@ async fn direct_connections(
     // Ask the client's host for the client's sockets. The server cannot tell which connections are
     // direct, because a VIP preserves the source address.
     let query = ServerQuery { network: server.network, endpoint: Some(client.endpoint.id) };
-    let containers = api.diagnosis.servers(client.node, None, query).await?;
+    let question = Question::new(query.path());
+    let containers: Servers =
+        api.diagnosis.ask(&api.report.snapshot(), client.node, &question).await.ok()?;
     let outbound = &containers.get(&client.endpoint.id)?.outbound;
     let ip = server.ips().find(|ip| ip.is_ipv4() == peer.address.is_ipv4())?;
     outbound.get(&SocketAddr::new(ip, peer.port)).copied()

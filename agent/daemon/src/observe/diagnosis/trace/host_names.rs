@@ -19,7 +19,7 @@ use weft_control::{
     refusal::Refusal,
 };
 use weft_host::checks::Steps;
-use weft_model::{Network, NodeId, Protocol};
+use weft_model::{Chain, Network, NodeId, Protocol};
 use weft_shell::command;
 
 use super::{
@@ -159,10 +159,13 @@ impl Diagnosis {
         remedy: String,
     ) {
         let Some((Protocol::Tcp, number)) = port else {
-            return match echo(&self.host, ip, SMALL).await.ok().and_then(|echo| echo.round_trip) {
-                Some(time) => steps
+            return match echo(&self.host, ip, SMALL).await.map(|echo| echo.round_trip) {
+                Ok(Some(time)) => steps
                     .passed("probe", format!("{ip} replies to a ping in {}", milliseconds(time))),
-                None => steps.unknown("probe", format!("{ip} does not reply to pings")),
+                Ok(None) => steps.unknown("probe", format!("{ip} does not reply to pings")),
+                Err(error) => {
+                    steps.unknown("probe", format!("cannot ping {ip}: {}", Chain(&error)))
+                }
             };
         };
 

@@ -6,12 +6,13 @@ use std::{
     time::Instant,
 };
 
+use weft_api::types::Step;
 use weft_host::checks::Cause;
 use weft_model::{Chain, Network, Node, Protocol};
 use weft_vxlan::NamespaceError;
 
 use super::{Port, SMALL, TIMEOUT, Trace, access, echo, in_query, milliseconds};
-use crate::observe::diagnosis::last_seen::unexplained;
+use crate::observe::diagnosis::{Question, last_seen::unexplained};
 
 impl Trace<'_> {
     /// Attempts the traced connection: a TCP handshake if a TCP port is given, otherwise a ping.
@@ -125,8 +126,14 @@ impl Trace<'_> {
             && port.is_some()
         {
             let path = format!("/v1/underlay?node={}{}", snapshot.me, in_query(port));
-            // Ignore an error, because the peer's steps only add to those of this host.
-            self.steps.extend(diagnosis.read(snapshot, peer.id, &path).await.unwrap_or_default());
+            match diagnosis.ask::<Vec<Step>>(snapshot, peer.id, &Question::new(path)).await {
+                Ok(steps) => self.steps.extend(steps),
+                Err(silence) => {
+                    let name = snapshot.cluster.node_name(peer.id);
+                    self.steps
+                        .unknown("firewall", format!("the rules of {name} are unknown: {silence}"));
+                }
+            }
         }
     }
 

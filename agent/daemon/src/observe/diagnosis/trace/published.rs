@@ -13,6 +13,7 @@ use weft_model::{EndpointId, Family, Node, NodeId, Publication};
 use weft_shell::command;
 
 use super::{Diagnosis, MAX_FOLLOWED, OUTBOUND_ONLY_CHECKS, Port};
+use crate::observe::diagnosis::Question;
 
 impl Diagnosis {
     /// If a host publishes `port` at `ip`, checks the container or the service's backends behind
@@ -32,8 +33,18 @@ impl Diagnosis {
         let cluster = &snapshot.cluster;
         let forwards = format!("{} forwards port {number}/{protocol} to", cluster.node_name(host));
 
-        // A container's own port takes precedence over that of a service.
-        for endpoint in self.endpoints_on(snapshot, host).await {
+        // A container's own port takes precedence over that of a service. Gossip does not carry
+        // those ports, so ask the host.
+        let question = Question::new("/v1/endpoints?here=true");
+        let answer = self.ask::<Vec<EndpointStatus>>(snapshot, host, &question).await;
+        if let Err(silence) = &answer {
+            let name = cluster.node_name(host);
+            steps.unknown(
+                "published",
+                format!("the ports of containers on {name} are unknown: {silence}"),
+            );
+        }
+        for endpoint in answer.into_iter().flatten() {
             let published = endpoint.ports.iter().find(|published| {
                 (published.protocol, published.host_port) == port
                     && is_bound_to(published.host_ip, port, ip)
@@ -83,18 +94,6 @@ impl Diagnosis {
                 steps.extend(results);
             }
             Err(refusal) => steps.unknown("container", refusal.message),
-        }
-    }
-
-    /// Returns the endpoints of `host` with their published ports. Gossip does not carry the ports,
-    /// so a remote host is asked directly.
-    async fn endpoints_on(&self, snapshot: &Snapshot, host: NodeId) -> Vec<EndpointStatus> {
-        if host == snapshot.me {
-            self.report.endpoints_here()
-        } else if snapshot.cluster.agent(host).is_running() {
-            self.read(snapshot, host, "/v1/endpoints?here=true").await.unwrap_or_default()
-        } else {
-            Vec::new()
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Measures reachability and path MTU by sending unfragmented ICMP echo requests of many sizes at
-//! once (RFC 792, RFC 4443 §4).
+//! Sends unfragmented ICMP echo requests (RFC 792, RFC 4443 §4): small ones to test reachability,
+//! and many sizes at once to measure the path MTU.
 
 use std::{
     io::{self, ErrorKind},
@@ -11,17 +11,18 @@ use std::{
 use etherparse::PacketBuilder;
 use nix::errno::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
+use tokio::io::Interest;
 use weft_vxlan::{Namespace, NamespaceError};
 
 /// The result of pinging a target with several packet sizes.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(super) struct Echo {
+pub(crate) struct Echo {
     /// The size in bytes, including the IP header, of the largest packet that got a reply.
-    pub(super) largest: Option<u16>,
+    pub(crate) largest: Option<u16>,
     /// The round-trip time of the first reply.
-    pub(super) round_trip: Option<Duration>,
+    pub(crate) round_trip: Option<Duration>,
     /// The router that reported a packet as too big, and the MTU that it reported.
-    pub(super) narrow: Option<(IpAddr, u16)>,
+    pub(crate) narrow: Option<(IpAddr, u16)>,
 }
 
 /// Pings `target` from inside `namespace` with packets of up to `largest` bytes. Returns as soon as
@@ -30,7 +31,7 @@ pub(super) struct Echo {
 /// # Errors
 ///
 /// Fails if the namespace cannot be entered, or has no route to the target.
-pub(super) async fn echo(
+pub(crate) async fn echo(
     namespace: &Namespace,
     target: IpAddr,
     largest: u16,
@@ -39,7 +40,7 @@ pub(super) async fn echo(
 }
 
 /// Sends one small ping from the calling thread's namespace, and waits for its reply.
-pub(super) fn ping_once(target: IpAddr, identifier: u16, timeout: Duration) -> io::Result<()> {
+pub(crate) fn ping_once(target: IpAddr, identifier: u16, timeout: Duration) -> io::Result<()> {
     let pinger = Pinger { identifier, ..Pinger::open(target)? };
     let started = Instant::now();
     pinger.send(SMALL, 0)?;
@@ -47,11 +48,26 @@ pub(super) fn ping_once(target: IpAddr, identifier: u16, timeout: Duration) -> i
     Ok(())
 }
 
+/// Pings `target` from the host, up to `tries` times and `pause` apart, until it replies. Unlike
+/// [`echo`], this occupies no thread.
+pub(crate) async fn ping_until_reply(target: IpAddr, tries: u8, pause: Duration) -> io::Result<()> {
+    let pinger = Pinger::open(target)?;
+    pinger.socket.set_nonblocking(true)?;
+
+    for round in 0..tries {
+        pinger.send(SMALL, round)?;
+        if let Ok(result) = tokio::time::timeout(pause, pinger.wait_for_reply()).await {
+            return result;
+        }
+    }
+    Err(ErrorKind::TimedOut.into())
+}
+
 /// The size in bytes of a ping that fits any MTU.
-pub(super) const SMALL: u16 = 100;
+pub(crate) const SMALL: u16 = 100;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum EchoError {
+pub(crate) enum EchoError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
     #[error("cannot send an ICMP echo request")]
@@ -171,21 +187,34 @@ impl Pinger {
         self.socket.send_to(&packet, SocketAddr::new(self.target, 0)).map(drop)
     }
 
-    /// Receives one packet and returns its sender and meaning. Returns `None` on timeout or for an
-    /// unrelated packet.
+    /// Waits up to `timeout` for one packet. Returns `None` on timeout or for an unrelated packet.
     fn receive(&self, timeout: Duration) -> io::Result<Option<(IpAddr, Reply)>> {
-        let mut buffer = [0; 512];
         self.socket.set_read_timeout(Some(timeout))?;
-        match self.socket.recv_from(&mut buffer) {
-            Ok((length, from)) => {
-                let answer = answer(&buffer[..length], self.target, self.identifier);
-                Ok(answer.map(|answer| (from.ip(), answer)))
-            }
+        match self.read() {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 Ok(None)
             }
-            Err(error) => Err(error),
+            read => read,
         }
+    }
+
+    /// Waits for an echo reply from the target itself. The socket must be non-blocking.
+    async fn wait_for_reply(&self) -> io::Result<()> {
+        let socket = tokio::net::UdpSocket::from_std(self.socket.try_clone()?)?;
+        loop {
+            let read = socket.async_io(Interest::READABLE, || self.read()).await?;
+            if matches!(read, Some((from, Reply::Echo { .. })) if from == self.target) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads one packet, and returns its sender and meaning unless it is unrelated.
+    fn read(&self) -> io::Result<Option<(IpAddr, Reply)>> {
+        let mut buffer = [0; 512];
+        let (length, from) = self.socket.recv_from(&mut buffer)?;
+        let reply = answer(&buffer[..length], self.target, self.identifier);
+        Ok(reply.map(|reply| (from.ip(), reply)))
     }
 }
 
@@ -271,6 +300,19 @@ mod tests {
             assert_eq!((found.largest, found.narrow), (Some(9000), None), "{target}");
             assert!(found.round_trip.unwrap() < TIMEOUT);
         }
+    }
+
+    #[test]
+    fn only_a_reply_to_this_ping_counts() {
+        const ICMPV6_ECHO_REQUEST: u8 = 128;
+        let target = "2001:db8::2".parse().unwrap();
+        let message = |kind| [kind, 0, 0, 0, 0, 7, 0, 100, 3];
+
+        let reply = message(ICMPV6_ECHO_REPLY);
+        assert_eq!(answer(&reply, target, 7), Some(Reply::Echo { size: 100, round: 3 }));
+        assert_eq!(answer(&reply, target, 8), None);
+        assert_eq!(answer(&message(ICMPV6_ECHO_REQUEST), target, 7), None);
+        assert_eq!(answer(&[], target, 7), None);
     }
 
     #[test]

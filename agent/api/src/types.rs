@@ -41,7 +41,7 @@ pub use self::dry_run::{
 };
 pub use self::encryption::{DefaultEncryption, EncryptNetwork, HostFault, TunnelTest};
 pub use self::events::Event;
-pub use self::findings::{Finding, FindingId, Severity};
+pub use self::findings::{About, Finding, FindingId, Severity};
 pub use self::flows::{
     FLOW_HISTORY, Flow, FlowEnd, FlowEndKind, FlowGap, FlowGapReason, FlowReport, FlowVerdict,
     Queries,
@@ -354,6 +354,9 @@ pub struct SealedNetwork {
     pub network_id: NetworkId,
     /// Whether the network's traffic can leave this host. If false, the network has failed closed.
     pub carried: bool,
+    /// Whether the network is not carried only because it is still being set up, which is normal.
+    #[serde(default)]
+    pub starting: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
     /// The unreachable nodes that have endpoints on the network, each with the reason.

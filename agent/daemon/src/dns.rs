@@ -30,7 +30,7 @@ use weft_storage::off_worker;
 use weft_vxlan::{DNS_HEARTBEAT_PORT, DataPlane, Namespace};
 
 use self::lookups::Lookups;
-use crate::findings::{Findings, Found, Reporter, found};
+use crate::findings::{Findings, Found, Reporter, Subject, found};
 
 pub(crate) const DNS_PORT: u16 = 53;
 
@@ -180,7 +180,12 @@ impl Listeners {
 
     /// Calls [`listen`](Self::listen) and records a failure. A repeated error is logged only once.
     /// The network appears as `name` in the log and the finding.
-    pub(crate) async fn keep_listening(&self, network: NetworkId, name: &str, gateways: &[IpAddr]) {
+    pub(crate) async fn keep_listening(
+        &self,
+        network: NetworkId,
+        name: &Label,
+        gateways: &[IpAddr],
+    ) {
         let outcome = self.listen(network, gateways).await;
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         let Err(error) = outcome else {
@@ -326,10 +331,10 @@ async fn bind_gateway(
         .await
 }
 
-fn network_failure(network: NetworkId, name: &str, error: &str) -> Found {
+fn network_failure(network: NetworkId, name: &Label, error: &str) -> Found {
     found(
         FindingId::NamesUnanswered,
-        format!("network {name}"),
+        Subject::network(name),
         format!("DNS for network {name} is down on this host: {error}"),
         format!(
             "the agent keeps retrying; if the problem persists, run `{}` to see which process \

@@ -39,7 +39,7 @@ use self::{catalogue::Feed, disagreements::Disagreements};
 use crate::{
     control::{Control, Snapshots},
     engines::{docker, podman::members::Members},
-    findings::{Found, found},
+    findings::{Found, Subject, found},
     snapshots::Input,
 };
 
@@ -208,7 +208,7 @@ impl Sockets {
         let path = socket::path(&self.root, &network.name);
         found(
             FindingId::DockerApi,
-            format!("network {name}"),
+            Subject::network(name),
             format!("cannot serve the Docker API of network {name} at {}: {error}", path.display()),
             "remove whatever occupies that path, and mount the socket's directory into containers \
              instead of the socket itself",

@@ -9,7 +9,7 @@ use std::{
 };
 
 use weft_api::types::FindingId;
-pub(crate) use weft_findings::{Found, found};
+pub(crate) use weft_findings::{Found, Subject, found};
 
 /// Returns the finding for a failed write to the state directory. `what` describes the file's
 /// content.

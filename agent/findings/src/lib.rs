@@ -1,9 +1,13 @@
-//! The IDs and severities of findings, in a crate of their own so that pure code can report them.
+//! The IDs, severities and fields of findings, in a crate of their own so that pure code can report
+//! them.
 
 pub mod lists;
 
+use std::{collections::BTreeSet, fmt::Display};
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_model::{Label, PortRange};
 
 /// A problem detected on this host.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -15,15 +19,108 @@ pub struct Found {
     pub problem: String,
     /// The action that the operator should take.
     pub remedy: String,
+    pub about: About,
+}
+
+/// The objects that a finding is about, and its possible causes. Programs read these fields, because
+/// any text may be reworded. All are empty in a finding from a 0.9.0 node.
+#[derive(
+    Clone, Debug, Default, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
+)]
+#[serde(default)]
+pub struct About {
+    /// The nodes that have the problem, if it is not the reporting node's own.
+    pub nodes: BTreeSet<Label>,
+    pub networks: BTreeSet<Label>,
+    /// The service's name, as commands accept it.
+    pub service: Option<String>,
+    /// The published host ports.
+    pub ports: BTreeSet<PortRange>,
+    /// The findings that explain this one, if they are reported too.
+    pub causes: BTreeSet<FindingCause>,
+}
+
+/// A finding about a node, as the cause of another finding.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
+pub struct FindingCause {
+    pub id: String,
+    pub node: Label,
+}
+
+/// The affected object of a finding, as text and as fields. Plain text converts to a subject
+/// without fields.
+#[derive(Clone, Debug)]
+pub struct Subject {
+    text: String,
+    about: About,
+}
+
+impl Subject {
+    pub fn node(name: &Label) -> Self {
+        let about = About { nodes: [name.clone()].into(), ..About::default() };
+        Self { text: format!("node {name}"), about }
+    }
+
+    pub fn network(name: &Label) -> Self {
+        let about = About { networks: [name.clone()].into(), ..About::default() };
+        Self { text: format!("network {name}"), about }
+    }
+
+    /// Names an object such as `container web` in a network.
+    pub fn in_network(object: impl Display, network: &Label) -> Self {
+        Self { text: format!("{object} in network {network}"), ..Self::network(network) }
+    }
+}
+
+impl<T: Into<String>> From<T> for Subject {
+    fn from(text: T) -> Self {
+        Self { text: text.into(), about: About::default() }
+    }
 }
 
 pub fn found(
     id: FindingId,
-    subject: impl Into<String>,
+    subject: impl Into<Subject>,
     problem: impl Into<String>,
     remedy: impl Into<String>,
 ) -> Found {
-    Found { id, subject: subject.into(), problem: problem.into(), remedy: remedy.into() }
+    let Subject { text, about } = subject.into();
+    Found { id, subject: text, problem: problem.into(), remedy: remedy.into(), about }
+}
+
+impl Found {
+    pub fn about_node(mut self, node: &Label) -> Self {
+        self.about.nodes.insert(node.clone());
+        self
+    }
+
+    /// Adds a network, if there is one.
+    pub fn about_network<'a>(mut self, network: impl Into<Option<&'a Label>>) -> Self {
+        self.about.networks.extend(network.into().cloned());
+        self
+    }
+
+    /// Names a service, given the name of its record.
+    pub fn about_service(mut self, service: &Label) -> Self {
+        self.about.service = Some(service.as_service());
+        self
+    }
+
+    pub fn about_ports(mut self, ports: impl IntoIterator<Item = PortRange>) -> Self {
+        self.about.ports.extend(ports);
+        self
+    }
+
+    /// Declares that a finding `id` about `node` would explain this one.
+    pub fn caused_by(mut self, id: FindingId, node: &Label) -> Self {
+        self.about.causes.insert(FindingCause { id: id.as_str().to_owned(), node: node.clone() });
+        self
+    }
+
+    /// Declares that the loss of `node`, or only of its agent, would explain this finding.
+    pub fn caused_by_loss_of(self, node: &Label) -> Self {
+        self.caused_by(FindingId::NodeSilent, node).caused_by(FindingId::AgentUnreachable, node)
+    }
 }
 
 /// The severity of a finding.

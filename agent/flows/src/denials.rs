@@ -19,7 +19,7 @@ use weft_control::{
     cluster::Cluster,
     projection::{NameRules, Target, host_addresses},
 };
-use weft_findings::{Found, found};
+use weft_findings::{Found, Subject, found};
 use weft_model::{
     Endpoint, EndpointId, Label, Network, Policy, PolicyAction, PolicyPort, Selector, is_admissible,
 };
@@ -260,7 +260,7 @@ impl Judge<'_> {
 
         Some(found(
             FindingId::PolicyDenied,
-            format!("{source} to {destination} in network {network}"),
+            Subject::in_network(format!("{source} to {destination}"), network),
             format!(
                 "{source} keeps trying to reach {destination} on {ports} in network {network}, but \
                  policy {policy} denies it"
@@ -327,7 +327,7 @@ impl Judge<'_> {
 
         Some(found(
             FindingId::DomainUnadmitted,
-            format!("{source} to {name} at {ip} in network {network}"),
+            Subject::in_network(format!("{source} to {name} at {ip}"), network),
             format!(
                 "policy {policy} allows {source} to reach {name}, but its connections to {ip} are \
                  denied, because a name never admits {kind}"

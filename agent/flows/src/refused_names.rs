@@ -7,7 +7,7 @@ use weft_control::{
     cluster::Cluster,
     projection::{NameRules, refusing_name},
 };
-use weft_findings::{Found, found};
+use weft_findings::{Found, Subject, found};
 use weft_model::{CollectTree as _, Domain, Endpoint, Network, PolicyPort};
 use weft_shell::command;
 
@@ -112,7 +112,7 @@ fn finding(network: &Network, source: &str, refused: Refused) -> Found {
 
     found(
         FindingId::NameRefused,
-        format!("names of {source} in network {network}"),
+        Subject::in_network(format!("names of {source}"), network),
         format!(
             "DNS has refused {} to {source} in network {network}, because no policy allows that",
             first_names(&names)

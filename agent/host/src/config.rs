@@ -165,21 +165,34 @@ impl TryFrom<String> for DnsServer {
 #[error("invalid DNS server {:?}: {}", .0, self.reason())]
 pub struct InvalidDnsServer(String);
 
-const NO_INTERFACE: &str = "its interface does not exist";
-
 impl InvalidDnsServer {
-    /// Distinguishes a missing interface from a syntax error, by parsing the text again as if every
-    /// interface existed.
     fn reason(&self) -> &'static str {
-        let word = parse::trim(&self.0);
-        let is_valid = !word.contains(is_separator)
-            && !resolv_conf::parse(&format!("nameserver {word}"), |_| Some(1)).servers.is_empty();
-        if is_valid {
-            NO_INTERFACE
+        if self.lacks_interface() {
+            "its interface does not exist"
         } else {
             "expected IP, IP:PORT, or IP%INTERFACE for a link-local address"
         }
     }
+
+    /// Distinguishes a missing interface from a syntax error, by parsing the text again as if every
+    /// interface existed.
+    fn lacks_interface(&self) -> bool {
+        let word = parse::trim(&self.0);
+        !word.contains(is_separator)
+            && !resolv_conf::parse(&format!("nameserver {word}"), |_| Some(1)).servers.is_empty()
+    }
+}
+
+/// Returns whether the configuration in `text` has a DNS server on an interface that is missing.
+fn names_missing_interface(text: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Servers {
+        dns_upstream: Vec<String>,
+    }
+
+    let Ok(Servers { dns_upstream }) = toml::from_str(text) else { return false };
+    let mut servers = dns_upstream.into_iter().map(DnsServer::try_from);
+    servers.any(|server| server.is_err_and(|error| error.lacks_interface()))
 }
 
 fn is_separator(c: char) -> bool {
@@ -205,8 +218,9 @@ impl Config {
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
         let file = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG));
         match text_file::read(file) {
-            Ok(text) => Self::parse(&text)
-                .map_err(|source| ConfigError::Invalid { path: file.into(), source }),
+            Ok(text) => {
+                Self::parse(&text).map_err(|source| ConfigError::invalid(file, &text, source))
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.is_none() => {
                 Ok(Self::default())
             }
@@ -351,10 +365,14 @@ pub enum ConfigError {
     #[error("cannot read configuration file {} (use --config to select another file)", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("invalid configuration file {}", path.display())]
-    Invalid { path: PathBuf, source: toml::de::Error },
+    Invalid { path: PathBuf, source: toml::de::Error, lacks_interface: bool },
 }
 
 impl ConfigError {
+    fn invalid(path: &Path, text: &str, source: toml::de::Error) -> Self {
+        Self::Invalid { path: path.into(), source, lacks_interface: names_missing_interface(text) }
+    }
+
     /// Returns whether only an edit of the file can cure the error. A missing file or interface is
     /// not permanent, because it may still appear.
     pub fn is_permanent(&self) -> bool {
@@ -363,7 +381,7 @@ impl ConfigError {
             Self::Unreadable { source, .. } => {
                 matches!(source.kind(), FileTooLarge | InvalidData | IsADirectory)
             }
-            Self::Invalid { source, .. } => !source.message().contains(NO_INTERFACE),
+            Self::Invalid { lacks_interface, .. } => !lacks_interface,
         }
     }
 }
@@ -376,7 +394,7 @@ mod tests {
     fn missing_interface_is_not_a_permanent_error() {
         let is_permanent = |text| {
             let source = Config::parse(text).unwrap_err();
-            ConfigError::Invalid { path: PathBuf::new(), source }.is_permanent()
+            ConfigError::invalid(Path::new(""), text, source).is_permanent()
         };
         assert!(
             ["metrics = [", "typo = 1", "dns_upstream = ['x%lo']"].into_iter().all(is_permanent)

@@ -4,12 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use weft_api::{
     client::{Client, ClientError},
-    types::{
-        ClusterFindings, Finding, FindingId, FindingText, ServiceStatus, Severity, SharedFinding,
-        Status,
-    },
+    types::{ClusterFindings, Finding, ServiceStatus, Severity, SharedFinding, Status},
 };
-use weft_model::Label;
+use weft_model::{Label, PortRange};
 
 use super::{escape, output};
 
@@ -79,7 +76,7 @@ fn plural(count: usize, noun: &str) -> String {
 #[derive(Debug, Default)]
 pub struct Changed {
     networks: BTreeSet<Label>,
-    ports: BTreeSet<u16>,
+    ports: Vec<PortRange>,
 }
 
 impl Changed {
@@ -91,8 +88,7 @@ impl Changed {
 
     /// Adds the published ports of a service.
     pub fn ports(mut self, service: &ServiceStatus) -> Self {
-        self.ports
-            .extend(service.published.iter().flat_map(|port| port.publication.ports().numbers()));
+        self.ports.extend(service.published.iter().map(|port| PortRange::of(&port.publication)));
         self
     }
 
@@ -105,42 +101,17 @@ impl Changed {
         tokio::time::sleep(SETTLE_TIME).await;
         // The change has been made, so a failed query must not fail the command.
         let cluster = agent.findings().await.unwrap_or_default();
-        for finding in cluster.findings.iter().filter(|finding| self.is_subject_of(&finding.text)) {
-            output::report(describe(finding));
+        for finding in &cluster.findings {
+            if finding.text.may_follow_change(&self.networks, &self.ports) {
+                output::report(describe(finding));
+            }
         }
     }
-
-    /// Returns whether a finding is about one of the changed ports or networks. A service that is
-    /// down does not count as a finding about its network.
-    fn is_subject_of(&self, FindingText { id, subject, problem, .. }: &FindingText) -> bool {
-        if port_of(subject).is_some_and(|port| self.ports.contains(&port)) {
-            return true;
-        }
-
-        // A new egress policy can cause an `egress-bypass` finding, if a container can avoid the
-        // policy through a second network. The finding's subject is that second network, so look
-        // for the changed network in the problem text.
-        if id == FindingId::EgressBypass.as_str()
-            && self.networks.iter().any(|name| problem.contains(&format!("(network {name})")))
-        {
-            return true;
-        }
-
-        let Some((_, network)) = subject.rsplit_once("network ") else { return false };
-        id != FindingId::ServiceDown.as_str()
-            && self.networks.iter().any(|name| name.as_str() == network)
-    }
-}
-
-/// Returns the last port number in a subject such as `port 192.0.2.1:8080-8089/tcp`.
-fn port_of(subject: &str) -> Option<u16> {
-    let without_protocol = subject.strip_prefix("port ")?.split('/').next()?;
-    without_protocol.rsplit([':', '-']).next()?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_api::types::UnknownNode;
+    use weft_api::types::{About, FindingText, UnknownNode};
 
     use super::*;
 
@@ -165,25 +136,6 @@ mod tests {
         assert_eq!(headline(&all), "No findings, but 1 host did not report.");
     }
 
-    #[test]
-    fn command_selects_findings_about_its_objects() {
-        let changed = Changed { networks: ["app".parse().unwrap()].into(), ports: [80].into() };
-        for (subject, expected) in [
-            ("port 0.0.0.0:80/tcp", true),
-            ("port [::]:80/udp", true),
-            ("port 80/tcp", true),
-            ("port 0.0.0.0:8080/tcp", false),
-            ("container web in network app", true),
-            ("network app", true),
-            ("network app2", false),
-            ("node app", false),
-        ] {
-            assert_eq!(changed.is_subject_of(&text(subject)), expected, "{subject}");
-        }
-        let (id, problem) = ("egress-bypass".into(), "through interface eth1 (network app)".into());
-        assert!(changed.is_subject_of(&FindingText { id, problem, ..text("network other") }));
-    }
-
     fn text(subject: &str) -> FindingText {
         FindingText {
             severity: Severity::Error,
@@ -191,6 +143,7 @@ mod tests {
             subject: subject.into(),
             problem: format!("{subject} is broken"),
             remedy: "repair it".into(),
+            about: About::default(),
         }
     }
 }

@@ -13,7 +13,8 @@ use crate::identity::{InvalidCertificate, TokenRefusal, Validity, format_time};
 ///
 /// - The text starts with the [`FailureReason`] code and a colon.
 /// - `Copied` contains [`OTHER_HOST`], followed by the address and a space.
-/// - `Revoked` contains the full node ID.
+/// - `Revoked` and `Expired` contain the full node ID, as a word of its own.
+/// - `Expired` contains [`STRICT_EXPIRY`] if that setting is the cause.
 #[derive(Debug)]
 pub(crate) enum PeerRefusal {
     WrongCluster {
@@ -118,11 +119,7 @@ impl fmt::Display for PeerRefusal {
                 f,
                 "certificate of node {holder} expired at {}, and {}",
                 format_time(*until),
-                if *is_strict {
-                    "strict_expiry is set"
-                } else {
-                    "the node is not on the member list"
-                }
+                if *is_strict { STRICT_EXPIRY } else { "the node is not on the member list" }
             ),
             Self::JoinerClock { theirs, ours, validity } => write!(
                 f,
@@ -329,6 +326,19 @@ impl Failure {
         rest.split(' ').next()?.parse().ok()
     }
 
+    /// Returns the node that was rejected, for the reasons `Revoked` and `Expired`.
+    pub fn rejected_node(&self) -> Option<NodeId> {
+        if !matches!(self.reason, FailureReason::Revoked | FailureReason::Expired) {
+            return None;
+        }
+        self.text.split(' ').find_map(|word| word.parse().ok())
+    }
+
+    /// Returns whether an expired certificate was rejected because `strict_expiry` is set.
+    pub fn is_strict_expiry(&self) -> bool {
+        self.reason == FailureReason::Expired && self.text.contains(STRICT_EXPIRY)
+    }
+
     fn of_tls(text: &str) -> Self {
         let text = text.trim_prefix(FOREIGN_ERROR);
         match text {
@@ -394,6 +404,8 @@ const BY_PEER: &str = "rejected by peer: ";
 /// Marker before the address in a `Copied` refusal. Peers parse this text, so it is part of the
 /// wire format.
 const OTHER_HOST: &str = "the host at ";
+/// Marker in an `Expired` refusal, which is part of the wire format too.
+const STRICT_EXPIRY: &str = "strict_expiry is set";
 
 /// Prefix that rustls adds to errors from a custom certificate verifier.
 const FOREIGN_ERROR: &str = "other error: ";
@@ -429,6 +441,21 @@ mod tests {
             None,
             "a local rejection must not mark this node as the clone"
         );
+    }
+
+    #[test]
+    fn peer_learns_which_node_was_rejected_and_why() {
+        let holder = NodeId::from([1; 16]);
+        let revoked = Failure::by_peer(&PeerRefusal::Revoked(holder).to_string());
+        assert_eq!(revoked.rejected_node(), Some(holder));
+
+        for is_strict in [false, true] {
+            let until = OffsetDateTime::UNIX_EPOCH;
+            let expired =
+                Failure::by_peer(&PeerRefusal::Expired { holder, until, is_strict }.to_string());
+            assert_eq!(expired.rejected_node(), Some(holder));
+            assert_eq!(expired.is_strict_expiry(), is_strict);
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Upgrades three hosts one at a time and rolls them back, under traffic.
 
 mod encryption;
+mod findings;
 mod idle_cluster;
 mod kernel_state;
 mod narrowing;

@@ -36,10 +36,10 @@ pub use port::{
     AttachSpec, Attached, EXPOSED_PREFIX, FoundPort, PortLost, Prefix, Sandbox, SandboxState,
     exposed_name,
 };
-pub use services::port_runs;
 pub use services::{
     Backend, DesiredServices, Frontend, HostPort, HostPublish, NetworkBalance, Owner, Pool, Taken,
 };
+pub use services::{PortRun, port_runs};
 pub use services_status::{
     Counters, HostServicesStatus, NetworkServicesStatus, PortTraffic, ServicesStatus, Traffic,
 };

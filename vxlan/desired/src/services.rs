@@ -11,7 +11,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    Cidr, EndpointId, Family, Label, MacAddr, NetworkId, NodeId, Protocol, Source, Spread,
+    Cidr, EndpointId, Family, Label, MacAddr, NetworkId, NodeId, PortRange, PortSpan, Protocol,
+    Source, Spread,
 };
 
 /// The complete desired state of services on this host. Each value replaces the previous state.
@@ -124,6 +125,12 @@ impl HostPort {
             Family::V6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         })
     }
+
+    /// Returns the range from this port to `last`, or `None` for port 0.
+    pub fn up_to(self, last: u16) -> Option<PortRange> {
+        let span = PortSpan { first: self.port.try_into().ok()?, last: last.try_into().ok()? };
+        Some(PortRange::new(self.protocol, span))
+    }
 }
 
 impl fmt::Display for HostPort {
@@ -132,11 +139,10 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// Joins consecutive ports that have equal values. Returns the first port of each run, its port
-/// numbers as `FIRST[-LAST]`, and the value. `sorted` must be in ascending order.
+/// Joins consecutive ports that have equal values. `sorted` must be in ascending order.
 pub fn port_runs<'a, T: PartialEq>(
     sorted: impl IntoIterator<Item = (&'a HostPort, T)>,
-) -> Vec<(HostPort, String, T)> {
+) -> Vec<PortRun<T>> {
     let mut runs: Vec<PortRun<T>> = Vec::new();
     for (&at, value) in sorted {
         match runs.last_mut() {
@@ -144,14 +150,14 @@ pub fn port_runs<'a, T: PartialEq>(
             _ => runs.push(PortRun { first: at, last: at.port, value }),
         }
     }
-    runs.into_iter().map(|run| (run.first, run.numbers(), run.value)).collect()
+    runs
 }
 
 /// Consecutive host ports that have the same value.
-struct PortRun<T> {
-    first: HostPort,
-    last: u16,
-    value: T,
+pub struct PortRun<T> {
+    pub first: HostPort,
+    pub last: u16,
+    pub value: T,
 }
 
 impl<T> PortRun<T> {
@@ -162,7 +168,7 @@ impl<T> PortRun<T> {
     }
 
     /// Formats the port numbers as `FIRST[-LAST]`.
-    fn numbers(&self) -> String {
+    pub fn numbers(&self) -> String {
         let first = self.first.port;
         if first == self.last { first.to_string() } else { format!("{first}-{}", self.last) }
     }

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-pub use weft_findings::{FindingId, Severity};
+pub use weft_findings::{About, FindingId, Severity};
 use weft_model::Label;
 
 /// A problem that needs an operator's attention.
@@ -19,4 +19,6 @@ pub struct Finding {
     pub problem: String,
     /// The action that the operator should take.
     pub remedy: String,
+    #[serde(default)]
+    pub about: About,
 }

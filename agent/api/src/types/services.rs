@@ -89,6 +89,9 @@ pub struct BackendStatus {
     /// The reason why the backend is not ready, or has less than its full weight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The reason why the backend is not ready, without the effect on its traffic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
     /// The backend's relative share of new connections. The default is 1, and a backend with weight
     /// 0 gets none.
     pub weight: u16,

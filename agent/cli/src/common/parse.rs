@@ -19,6 +19,19 @@ pub(crate) fn service_port(text: &str) -> Result<ServicePort, String> {
     Ok(ServicePort { protocol, port: number(port)?, target: number(target)? })
 }
 
+/// An error in the value of one option. `weft apply` reports it on the line of that option's key.
+#[derive(Debug, thiserror::Error)]
+#[error("{flag}{problem}")]
+pub(crate) struct InvalidOption {
+    pub(crate) flag: String,
+    /// The rest of the message, after the flag.
+    problem: String,
+}
+
+pub(crate) fn invalid_option(flag: &str, problem: impl Into<String>) -> anyhow::Error {
+    InvalidOption { flag: flag.to_owned(), problem: problem.into() }.into()
+}
+
 /// Collects key-value pairs into a map. Rejects duplicate keys, which would silently drop a value.
 pub(crate) fn unique<V>(
     flag: &str,
@@ -26,7 +39,10 @@ pub(crate) fn unique<V>(
 ) -> anyhow::Result<BTreeMap<String, V>> {
     let mut map = BTreeMap::new();
     for (key, value) in pairs {
-        anyhow::ensure!(!map.contains_key(&key), "{flag} {key} is specified more than once");
+        anyhow::ensure!(
+            !map.contains_key(&key),
+            invalid_option(flag, format!(" {key} is specified more than once"))
+        );
         map.insert(key, value);
     }
     Ok(map)

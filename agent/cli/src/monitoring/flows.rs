@@ -1,7 +1,8 @@
 use std::{collections::BTreeMap, io::Write as _, time::Duration};
 
 use clap::Args;
-use weft_api::types::{Flow, FlowGapReason, FlowReport, FlowVerdict};
+use weft_api::types::{Flow, FlowGap, FlowGapReason, FlowReport, FlowVerdict};
+use weft_model::Label;
 use weft_shell::command;
 use weft_terminal::{
     duration,
@@ -111,13 +112,16 @@ impl Flows {
         rows
     }
 
-    /// Returns the warnings about `report`, keyed by node and wording so that `--watch` prints each
-    /// once. The keys omit numbers, which change between polls.
-    fn warnings(&self, report: &FlowReport) -> BTreeMap<(String, String), String> {
+    /// Returns the warnings about `report`, each under a key that stays the same between polls, so
+    /// that `--watch` prints it once.
+    fn warnings(&self, report: &FlowReport) -> BTreeMap<Concern, String> {
         let mut warnings = BTreeMap::new();
-        for gap in &report.gaps {
-            let wording = gap.message.replace(|c: char| c.is_ascii_digit(), "");
-            warnings.insert((gap.node.to_string(), wording), gap.message.clone());
+        let mut counts = BTreeMap::new();
+        for FlowGap { node, reason, message } in &report.gaps {
+            let count = counts.entry((node, reason)).or_default();
+            let concern = Concern::Gap { node: node.clone(), reason: *reason, index: *count };
+            warnings.insert(concern, message.clone());
+            *count += 1;
         }
 
         if report.recorded.is_empty() {
@@ -130,10 +134,22 @@ impl Flows {
                  `{}`",
                 command!("weft policy deny {} --audit", network)
             );
-            warnings.insert((String::new(), subject), text);
+            warnings.insert(Concern::NothingRecorded, text);
         }
         warnings
     }
+}
+
+/// The subject of a warning.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+enum Concern {
+    NothingRecorded,
+    /// A node can have several gaps for one reason, such as one in each network.
+    Gap {
+        node: Label,
+        reason: FlowGapReason,
+        index: usize,
+    },
 }
 
 /// The latest count of each flow, keyed by the flow and its domain. In the key, the flow's count

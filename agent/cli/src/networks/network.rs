@@ -30,7 +30,7 @@ use crate::{
     Client,
     common::{
         docker_format,
-        parse::{parse_pair, unique},
+        parse::{invalid_option, parse_pair, unique},
     },
 };
 
@@ -312,17 +312,20 @@ async fn recommend_ipv6(agent: &Client, network: &weft_model::Network) {
 /// Adds the labels that make every agent create the network in Docker.
 fn mark_for_docker(request: &mut CreateNetwork) -> anyhow::Result<()> {
     let driver = request.driver;
-    anyhow::ensure!(
-        !driver.is_local(),
-        "--docker needs the overlay driver, because a {driver} network is local to one host; run \
-         `docker network create -d {driver}` instead"
-    );
+    if driver.is_local() {
+        let problem = format!(
+            " needs the overlay driver, because a {driver} network is local to one host; run \
+             `docker network create -d {driver}` instead"
+        );
+        return Err(invalid_option("--docker", problem));
+    }
 
     DockerMode::full(request.internal).mark(&mut request.labels);
     if let Some(text) = request.options.remove(BINDING_OPTION) {
-        anyhow::ensure!(!request.internal, "--opt {BINDING_OPTION} cannot be used with --internal");
+        let invalid = |problem| invalid_option("--opt", format!(" {BINDING_OPTION}{problem}"));
+        anyhow::ensure!(!request.internal, invalid(" cannot be used with --internal".to_owned()));
         let address = parse::address(&text);
-        let address = address.map_err(|why| anyhow::anyhow!("--opt {BINDING_OPTION}: {why}"))?;
+        let address = address.map_err(|why| invalid(format!(": {why}")))?;
         request.labels.insert(DockerMode::BINDING_LABEL.into(), address.to_string());
     }
     Ok(())

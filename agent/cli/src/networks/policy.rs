@@ -14,7 +14,7 @@ use weft_terminal::{
 };
 
 use super::{broken_flows, host_access, name_refusals, policy_trial, selectors, suggest::Suggest};
-use crate::Client;
+use crate::{Client, common::parse::invalid_option};
 
 /// Manage network policies
 ///
@@ -386,7 +386,7 @@ fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
     text.parse().map_err(|error| {
         let is_range = option == "--to" && text.split(',').any(|one| one.parse::<Cidr>().is_ok());
         let hint = if is_range { "; use --to-cidr for addresses outside the network" } else { "" };
-        anyhow::anyhow!("{option}: {error}{hint}")
+        invalid_option(option, format!(": {error}{hint}"))
     })
 }
 

@@ -5,7 +5,7 @@ use clap::Args;
 use weft_model::{Check, HttpProbe, Probe};
 use weft_terminal::duration;
 
-use crate::common::parse::{self, unique};
+use crate::common::parse::{self, invalid_option, unique};
 
 /// Flags that configure a service's health check.
 #[derive(Args, Clone, Debug)]
@@ -79,9 +79,8 @@ impl CheckOptions {
                 }
             }
             Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine if has_http_flags => {
-                bail!(
-                    "--check-header, --check-status and --check-body require an http or https check"
-                )
+                let problem = ", --check-status and --check-body require an http or https check";
+                return Err(invalid_option("--check-header", problem));
             }
             Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine => {}
         }

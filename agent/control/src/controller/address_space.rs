@@ -363,61 +363,55 @@ fn is_known(state: &LocalState, id: EndpointId) -> bool {
     state.endpoints.knows(id) || state.services.vips.contains_key(&id)
 }
 
-/// Formats an IPAM error, replacing node and endpoint ids with node, endpoint and service names.
-fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -> String {
-    let text = cluster.members().fold(with_remedy(cluster, why), |text, member| {
+/// Formats an IPAM error with names in place of IDs. If an unreachable node has the address, adds
+/// the command that removes the node, because nothing else frees the address.
+fn with_names(cluster: &Cluster, network_id: NetworkId, why: &weft_ipam::Refusal) -> String {
+    use weft_ipam::Refusal::{HolderUnreachable, InUse, LenderUnreachable};
+
+    // IPAM knows no names, so substitute them for the node IDs, wherever those appear.
+    let named = cluster.members().fold(why.to_string(), |text, member| {
         text.replace(&member.id.short(), &cluster.node_name(member.id))
     });
 
-    // Only the error for an address in use also mentions an endpoint.
-    let weft_ipam::Refusal::InUse { endpoint: owner, .. } = why else { return text };
-    if let Some(placed) = cluster.endpoints(network).find(|placed| placed.endpoint.id == *owner) {
-        return text.replace(&owner.short(), placed.endpoint.name.as_str());
-    }
-
-    // No endpoint has that id, so it may identify the lease of a service's VIP.
-    let holds = |view: &ServiceView<'_>| {
-        let lease = view.definition().and_then(|service| service.lease);
-        lease.is_some_and(|lease| lease.id == *owner)
-    };
-    match cluster.services(network).find(holds) {
-        Some(service) => text
-            .replace(
-                &format!("endpoint {}", owner.short()),
-                &format!("service {}", service.name.as_service()),
-            )
-            .replace("detach that endpoint", "remove that service"),
-        None => text,
-    }
-}
-
-/// Formats an IPAM error. If an unreachable node has the address, adds the command that removes the
-/// node, because nothing else frees the address.
-fn with_remedy(cluster: &Cluster, why: &weft_ipam::Refusal) -> String {
-    use weft_ipam::Refusal::{HolderUnreachable, InUse, LenderUnreachable};
     let (problem, node) = match why {
-        InUse { network, ip, node, endpoint } if !cluster.is_alive(*node) => {
-            let endpoint = endpoint.short();
-            let name = node.short();
-            let problem = format!(
-                "address {ip} in network {network} is in use by endpoint {endpoint} on node \
-                 {name}, which is unreachable"
-            );
-            (problem, node)
+        InUse { network, ip, node, endpoint } => {
+            let (user, release) = user_of_lease(cluster, network_id, *endpoint);
+            let host = cluster.node_name(*node);
+            let in_use =
+                format!("address {ip} in network {network} is in use by {user} on node {host}");
+            if cluster.is_alive(*node) {
+                return format!("{in_use}: {release} or choose another address");
+            }
+            (format!("{in_use}, which is unreachable"), node)
         }
         HolderUnreachable { node, .. } | LenderUnreachable { node, .. }
             if !cluster.is_alive(*node) =>
         {
-            (why.to_string(), node)
+            (named, node)
         }
-        _ => return why.to_string(),
+        _ => return named,
     };
 
     format!(
         "{problem}; if that host will not return, run `{}` on {} and try again",
-        command!("weft node rm {}", node.short()),
+        command!("weft node rm {}", cluster.node_name(*node)),
         Issuers::advertised(&cluster.view)
     )
+}
+
+/// Names the endpoint or the service that has the lease `id`, and the way to release it.
+fn user_of_lease(cluster: &Cluster, network: NetworkId, id: EndpointId) -> (String, &'static str) {
+    let holds = |view: &ServiceView<'_>| {
+        let lease = view.definition().and_then(|service| service.lease);
+        lease.is_some_and(|lease| lease.id == id)
+    };
+    if let Some(service) = cluster.services(network).find(holds) {
+        return (format!("service {}", service.name.as_service()), "remove that service");
+    }
+
+    let placed = cluster.endpoints(network).find(|placed| placed.endpoint.id == id);
+    let name = placed.map_or_else(|| id.short(), |placed| placed.endpoint.name.to_string());
+    (format!("endpoint {name}"), "detach that endpoint")
 }
 
 #[cfg(test)]

@@ -429,8 +429,7 @@ impl Task {
             were_all_running = false;
             let listeners = self.outputs.listeners.clone();
             let name = network.name.clone();
-            self.tracker
-                .spawn(async move { listeners.keep_listening(id, name.as_str(), &gateways).await });
+            self.tracker.spawn(async move { listeners.keep_listening(id, &name, &gateways).await });
         }
         were_all_running
     }

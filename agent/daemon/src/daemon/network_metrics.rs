@@ -26,7 +26,7 @@ use weft_vxlan::{DataPlane, Namespace};
 
 use super::Environment;
 use crate::{
-    findings::{Findings, Found, found},
+    findings::{Findings, Found, Subject, found},
     host::http,
     observe::status::Report,
     server::discovery,
@@ -156,7 +156,7 @@ impl Desired {
         let Self { network, name, address } = self;
         found(
             FindingId::PortTaken,
-            format!("network {name}"),
+            Subject::network(name),
             format!("cannot serve metrics on network {name} at {address}: {error:#}"),
             format!(
                 "the agent keeps retrying; run `{}` to see which process uses the port",

@@ -12,7 +12,7 @@ use weft_findings::lists::and_more;
 use weft_model::EndpointId;
 
 use super::catalogue::{Catalogue, Container};
-use crate::findings::{Found, found};
+use crate::findings::{Found, Subject, found};
 
 /// How long a disagreement must stay unchanged before it is reported. Until then, it is assumed to
 /// be a deployment in progress.
@@ -85,7 +85,7 @@ fn finding(
 
     Some(found(
         FindingId::LabelConflict,
-        format!("traefik.{object} in network {network}"),
+        Subject::in_network(format!("traefik.{object}"), network),
         format!("{effect}, because {} defines traefik.{object} differently", name(winner)),
         "finish or roll back the deployment; if the containers belong to different sites, \
          use another name in the labels of one",

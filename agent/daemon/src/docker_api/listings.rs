@@ -34,7 +34,7 @@ use crate::{
         docker,
         podman::{self, members::Members},
     },
-    findings::{Found, found},
+    findings::{Found, Subject, found},
     health::EngineContainers,
 };
 
@@ -252,7 +252,7 @@ fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
     let network = &snapshot.cluster.network(endpoint.network)?.name;
     Some(found(
         FindingId::DockerApi,
-        format!("container {name} in network {network}"),
+        Subject::in_network(format!("container {name}"), network),
         format!("cannot update container {name} in the Docker API of network {network}: {why}"),
         format!(
             "check that the container engine responds, and for Podman the system bus; if the \

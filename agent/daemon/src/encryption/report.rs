@@ -12,11 +12,7 @@ use weft_model::{CollectTree as _, Label, Network, NodeId, Sealing};
 use weft_tunnel::{Counters, OffloadStatus, PathStatus, PeerStatus, TunnelStatus};
 use weft_vxlan::{Carriage, Missing, Status};
 
-use crate::findings::{Found, found};
-
-/// The fault text that a network shows until the data plane's first pass ends. This state is
-/// normal, so it raises no finding.
-const SETTING_UP: &str = "the network is still being set up";
+use crate::findings::{Found, Subject, found};
 
 /// The inputs from which the encryption status is computed.
 pub(crate) struct Readings<'a> {
@@ -76,7 +72,9 @@ impl Readings<'_> {
     }
 
     fn network(&self, network: &Network) -> SealedNetwork {
-        let fault = self.network_fault(network);
+        let closure = self.closure(network);
+        let starting = closure.is_none() && !self.plane.networks.contains_key(&network.id);
+        let fault = closure.or_else(|| self.plane_fault(network));
         let unreachable = match fault {
             Some(_) => BTreeMap::new(),
             None => self.unreachable(network),
@@ -86,6 +84,7 @@ impl Readings<'_> {
             network: network.name.clone(),
             network_id: network.id,
             carried: fault.is_none(),
+            starting,
             fault,
             unreachable,
             sealed_packets: traffic.sealed_packets,
@@ -94,25 +93,28 @@ impl Readings<'_> {
         }
     }
 
-    /// Returns the reason why the traffic of `network` cannot leave this host, if any.
-    fn network_fault(&self, network: &Network) -> Option<String> {
+    /// Returns the reason why this host must not carry `network`, if any.
+    fn closure(&self, network: &Network) -> Option<String> {
         if let Err(missing) = &self.offer {
             return Some(format!("encryption is unavailable on this host: {}", why(missing)));
         }
 
         // A conflict closes the network if its traffic could be mistaken for the other network's.
-        let other = self.snapshot.cluster.conflict(network.id);
-        if let Some(other) = other.filter(|other| is_mistakable(other, network)) {
-            return Some(format!(
+        let other = self.snapshot.cluster.conflict(network.id)?;
+        is_mistakable(other, network).then(|| {
+            format!(
                 "the network is disabled because network {} ({}) has the same name or VNI; \
                  remove one of them with `weft network rm ID`",
                 other.name,
                 other.id.short()
-            ));
-        }
+            )
+        })
+    }
 
+    /// Returns the reason why the data plane does not carry `network`, if any.
+    fn plane_fault(&self, network: &Network) -> Option<String> {
         let Some(plane) = self.plane.networks.get(&network.id) else {
-            return Some(SETTING_UP.into());
+            return Some("the network is still being set up".into());
         };
         // Once the tunnel serves the network's TAP device, the tunnel knows of any fault. Until
         // then, report why the data plane has not set the device up.
@@ -174,23 +176,24 @@ pub(crate) fn findings(status: &EncryptionStatus) -> impl Iterator<Item = Found>
     for network in &status.networks {
         let name = &network.network;
         if let Some(fault) = &network.fault
-            && fault != SETTING_UP
+            && !network.starting
         {
             findings.push(found(
                 FindingId::EncryptedNetworkClosed,
-                format!("network {name}"),
+                Subject::network(name),
                 format!("encrypted network {name} has failed closed on this host: {fault}"),
                 "fix the cause above; `weft status --details` shows the tunnel's state. No \
                  traffic leaves this host unencrypted in the meantime",
             ));
         }
         for (node, fault) in &network.unreachable {
-            findings.push(found(
+            let finding = found(
                 FindingId::EncryptedNodeUnreachable,
                 format!("network {name} to node {node}"),
                 format!("encrypted network {name} cannot reach node {node}: {fault}"),
                 &unreachable_remedy,
-            ));
+            );
+            findings.push(finding.about_network(name).about_node(node).caused_by_loss_of(node));
         }
     }
 

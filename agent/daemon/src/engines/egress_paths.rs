@@ -26,6 +26,14 @@ use crate::findings::{Found, found};
 /// An egress policy that applies to an endpoint, with its name.
 type Rule<'a> = (&'a Label, &'a Policy);
 
+/// Another interface of a sandbox, through which a policy can be bypassed.
+struct WiderPath<'a> {
+    policy: &'a Label,
+    /// The interface's network, if weft manages it.
+    network: Option<&'a Label>,
+    description: String,
+}
+
 /// Returns whether a policy denies or audits some egress of `endpoint`.
 pub(super) fn is_restricted(cluster: &Cluster, endpoint: &Endpoint) -> bool {
     rules(cluster, endpoint).iter().any(|(_, policy)| policy.action == PolicyAction::Deny)
@@ -55,22 +63,19 @@ pub(super) fn bypass(
     let cluster = &snapshot.cluster;
     let endpoint = &local.endpoint;
     let network = cluster.network(endpoint.network)?;
-    let (policies, paths): (Vec<_>, Vec<_>) =
-        wider_paths(snapshot, endpoint, inside).into_iter().unzip();
-    let policy = policies.first()?;
+    let paths = wider_paths(snapshot, endpoint, inside);
+    let policy = paths.first()?.policy;
+    let interfaces: Vec<_> = paths.iter().map(|path| path.description.as_str()).collect();
 
     let name = &endpoint.name;
     let problem = format!(
         "container {name} can bypass egress policy {policy} of network {} through {}",
         network.name,
-        paths.join(" and ")
+        interfaces.join(" and ")
     );
-    Some(found(
-        FindingId::EgressBypass,
-        subject(name, &network.name),
-        problem,
-        remedy(cluster, local, network),
-    ))
+    let remedy = remedy(cluster, local, network);
+    let finding = found(FindingId::EgressBypass, subject(name, &network.name), problem, remedy);
+    Some(paths.iter().map(|path| path.network).fold(finding, Found::about_network))
 }
 
 /// Returns advice on closing a bypass. A Docker container whose gateway is not weft needs an extra
@@ -88,13 +93,12 @@ fn remedy(cluster: &Cluster, local: &LocalEndpoint, network: &Network) -> String
     format!("the container's egress uses docker_gwbridge; {switch}; also {other_networks}")
 }
 
-/// Finds the sandbox's other interfaces that allow egress which is denied to `endpoint`. Returns
-/// the bypassed policy and a description for each.
+/// Finds the sandbox's other interfaces that allow egress which is denied to `endpoint`.
 fn wider_paths<'a>(
     snapshot: &'a Snapshot,
     endpoint: &Endpoint,
     inside: &NetnsState,
-) -> Vec<(&'a Label, String)> {
+) -> Vec<WiderPath<'a>> {
     let cluster = &snapshot.cluster;
     let own_rules = rules(cluster, endpoint);
 
@@ -114,11 +118,13 @@ fn wider_paths<'a>(
             if let Some(policy) =
                 bypassed(&own_rules, &rules(cluster, sibling), |family| has_egress(network, family))
             {
-                paths.push((policy, format!("interface {name} (network {})", network.name)));
+                let description = format!("interface {name} (network {})", network.name);
+                paths.push(WiderPath { policy, network: Some(&network.name), description });
             }
         } else if let Some(policy) = bypassed(&own_rules, &[], |_| true) {
             // weft does not manage this interface, so no policy restricts it.
-            paths.push((policy, format!("interface {name} ({ip})")));
+            let description = format!("interface {name} ({ip})");
+            paths.push(WiderPath { policy, network: None, description });
         }
     }
     paths

@@ -14,7 +14,7 @@ use weft_shell::command;
 
 use crate::{
     control::Snapshots,
-    findings::{Found, Reporter, found},
+    findings::{Found, Reporter, Subject, found},
     host::clock,
 };
 
@@ -53,17 +53,17 @@ fn denials(cluster: &Cluster) -> BTreeMap<(NetworkId, NodeId), Found> {
     let mut findings = BTreeMap::new();
     for network in cluster.networks() {
         for (node, count) in cluster.refused(network) {
-            let finding = finding(&cluster.node_name(node), &network.name, count);
+            let finding = finding(&super::label(cluster, node), &network.name, count);
             findings.insert((network.id, node), finding);
         }
     }
     findings
 }
 
-fn finding(node: &str, network: &Label, count: u64) -> Found {
+fn finding(node: &Label, network: &Label, count: u64) -> Found {
     found(
         FindingId::NodeOverBudget,
-        format!("node {node}"),
+        Subject::node(node),
         format!(
             "node {node} requested {count} more address blocks or addresses on network {network} \
              without using those it holds; the requests were denied"

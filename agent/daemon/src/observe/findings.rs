@@ -59,13 +59,14 @@ pub(super) fn derive(readings: &Readings) -> Vec<Finding> {
     problems.extend(dns::findings(cluster, &dns.failures));
 
     let node = label(cluster, me);
-    let finding = |Found { id, subject, problem, remedy }| Finding {
+    let finding = |Found { id, subject, problem, remedy, about }| Finding {
         severity: id.severity(),
         id,
         node: node.clone(),
         subject,
         problem,
         remedy,
+        about,
     };
     let mut findings: Vec<_> = problems.into_iter().map(finding).collect();
     findings.sort();

@@ -128,7 +128,10 @@ impl Sample {
         };
 
         let subject = format!("{} of {place}", self.resource.as_str());
-        Some(found(FindingId::LimitNear, subject, problem, remedy))
+        Some(
+            found(FindingId::LimitNear, subject, problem, remedy)
+                .about_network(self.network.as_ref().map(|(_, name)| name)),
+        )
     }
 }
 

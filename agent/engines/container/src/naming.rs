@@ -4,6 +4,7 @@
 use std::mem;
 
 use weft_control::limits::MAX_FIELD_BYTES;
+use weft_findings::Subject;
 use weft_model::{DnsName, InvalidName, Label, Labels, one_off_label, parse};
 
 use super::labels;
@@ -230,8 +231,8 @@ fn of_id(id: &str) -> Label {
 }
 
 /// Returns the subject of a finding about an endpoint.
-pub fn subject(name: &Label, network: &Label) -> String {
-    format!("container {name} in network {network}")
+pub fn subject(name: &Label, network: &Label) -> Subject {
+    Subject::in_network(format!("container {name}"), network)
 }
 
 #[cfg(test)]

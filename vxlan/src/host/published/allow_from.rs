@@ -114,9 +114,9 @@ pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [C
         Vec::from(links.map(|link| format!("iifname \"{link}\" goto allow-containers")));
     let mut container_rules = Vec::new();
 
-    for (first, numbers, ranges) in port_runs(restrictions) {
-        let Some(allowed) = merged(ranges) else { continue };
-        let ports = RestrictedPorts { first, numbers, allowed };
+    for run in port_runs(restrictions) {
+        let Some(allowed) = merged(run.value) else { continue };
+        let ports = RestrictedPorts { first: run.first, numbers: run.numbers(), allowed };
         container_rules.extend(ports.container_rules(containers));
         client_rules.push(ports.client_rule());
     }
@@ -185,8 +185,10 @@ pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<Str
         (backend.port() == at.port).then_some((at, (ranges, backend.ip())))
     });
 
-    let rules = port_runs(same_port).into_iter().filter_map(|(at, port, (ranges, backend))| {
-        let (ip, _) = family_names(at.family);
+    let rules = port_runs(same_port).into_iter().filter_map(|run| {
+        let port = run.numbers();
+        let (ranges, backend) = run.value;
+        let (ip, _) = family_names(run.first.family);
         let nets = merged(ranges)?;
         Some(format!(
             "udp sport {port} {ip} saddr {backend} {}oifname != \"{HOST_PREFIX}*\" masquerade random",

@@ -27,9 +27,14 @@ pub(super) struct Ignored {
 
 impl Ignored {
     /// Returns whether the operator has accepted this finding.
-    fn includes(&self, FindingText { id, subject, .. }: &FindingText) -> bool {
-        let is_about_skipped_node =
-            self.nodes.iter().any(|down| *subject == format!("node {down}"));
+    fn includes(&self, FindingText { id, subject, about, .. }: &FindingText) -> bool {
+        let is_about_skipped_node = if about.nodes.is_empty() {
+            // An agent of 0.9.0 sends no fields, and drops those of its peers. It serves this
+            // command until the last step of an upgrade, so compare the finding's identity instead.
+            self.nodes.iter().any(|down| *subject == format!("node {down}"))
+        } else {
+            about.nodes.is_subset(&self.nodes)
+        };
         self.ids.contains(id) || is_about_skipped_node
     }
 }
@@ -91,7 +96,7 @@ fn key(text: &FindingText, node: &Label) -> (Label, String, String) {
 
 #[cfg(test)]
 mod tests {
-    use weft_api::types::UnknownNode;
+    use weft_api::types::{About, UnknownNode};
 
     use super::*;
 
@@ -131,6 +136,19 @@ mod tests {
     }
 
     #[test]
+    fn finding_is_ignored_only_if_all_of_its_nodes_were_down() {
+        let ignored = Ignored { nodes: ["h3".parse().unwrap()].into(), ..Ignored::default() };
+        for (nodes, expected) in [(&["h3"][..], 0), (&["h2"], 1), (&["h2", "h3"], 1)] {
+            let mut now = findings(&[["h1", "vxlan-unreachable", "any words"]], &[]);
+            now.findings[0].text.about.nodes =
+                nodes.iter().map(|node| node.parse().unwrap()).collect_tree();
+
+            let problems = Baseline::default().new_problems(&now, &ignored);
+            assert_eq!(problems.len(), expected, "{nodes:?}");
+        }
+    }
+
+    #[test]
     fn errors_of_a_returning_node_are_not_new() {
         let baseline = Baseline::of(&findings(&[], &["h1"]));
         assert!(baseline.new_problems(&findings(&[WEB], &[]), &Ignored::default()).is_empty());
@@ -144,6 +162,7 @@ mod tests {
                 subject: subject.into(),
                 problem: String::new(),
                 remedy: String::new(),
+                about: About::default(),
             };
             (text, node.parse().unwrap())
         });

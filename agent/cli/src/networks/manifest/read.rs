@@ -19,6 +19,7 @@ use weft_control::{
 use weft_model::{Label, Policy, PolicyAction, QualifiedName, Selector, parse};
 
 use crate::{
+    common::parse::InvalidOption,
     networks::{network, policy},
     services::service,
 };
@@ -235,16 +236,16 @@ impl Reader {
         Some((place, policy))
     }
 
-    /// Unwraps `request`, or reports its error. If the message starts with the name of an option,
-    /// the report has that option's line.
+    /// Unwraps `request`, or reports its error, on the line of its option if it has one.
     fn ok_or_report<T>(&mut self, place: &Place, request: anyhow::Result<T>) -> Option<T> {
-        let message = match request {
+        let error = match request {
             Ok(request) => return Some(request),
-            Err(error) => error.to_string(),
+            Err(error) => error,
         };
 
-        let key = message.trim_start_matches('-').split([' ', ':', ',']).next();
-        self.problems.push(place.problem(key.unwrap_or_default(), &message));
+        let option = error.downcast_ref::<InvalidOption>();
+        let key = option.map_or("", |option| option.flag.trim_prefix("--"));
+        self.problems.push(place.problem(key, &error));
         None
     }
 

@@ -106,8 +106,8 @@ impl<'a> Backends<'a> {
                 "unhealthy" => State::Failing,
                 _ => return None,
             };
-            // weft ends the reason with a remark on the backend's traffic, which is of no use here.
-            let reason = backend.reason.as_deref()?.split("; ").next()?;
+            // An agent of 0.9.0 sends only the longer `reason`.
+            let reason = backend.cause.as_ref().or(backend.reason.as_ref())?;
             Some(Health::new(state, format!("is not ready ({reason})")))
         });
         results.max()

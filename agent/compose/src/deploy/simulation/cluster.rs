@@ -244,6 +244,7 @@ fn backend(endpoint: &EndpointStatus, health: &str) -> BackendStatus {
         addresses: Vec::new(),
         state: state.into(),
         reason: None,
+        cause: None,
         weight: 1,
         connections: None,
     }

@@ -182,5 +182,5 @@ fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, NameRules<'_>
 fn unadmitted(network: &Network, local: &LocalEndpoint, why: &str, remedy: &str) -> Found {
     let subject = format!("container {} in network {}", local.endpoint.name, network.name);
     let problem = format!("domain policies cannot admit new addresses for {subject}: {why}");
-    found(FindingId::DomainUnadmitted, subject, problem, remedy)
+    found(FindingId::DomainUnadmitted, subject, problem, remedy).about_network(&network.name)
 }

@@ -5,7 +5,7 @@ use weft_control::cluster::Cluster;
 use weft_model::{Network, is_public};
 use weft_shell::command;
 
-use crate::findings::{Found, found};
+use crate::findings::{Found, Subject, found};
 
 pub(super) fn findings(cluster: &Cluster) -> Vec<Found> {
     let undecided = cluster.networks().filter(|network| network.lacks_encryption_choice());
@@ -24,7 +24,7 @@ fn spans_public_address(cluster: &Cluster, network: &Network) -> bool {
 fn finding(Network { name, .. }: &Network) -> Found {
     found(
         FindingId::ClearText,
-        format!("network {name}"),
+        Subject::network(name),
         format!("network {name} sends clear text between public addresses"),
         format!(
             "run `{}`, or `{}` if you trust the links between its hosts",

@@ -1,5 +1,7 @@
 //! Findings about this host's disk, kernel tables, ports and drain.
 
+use std::net::IpAddr;
+
 use weft_api::types::{FindingId, TableStatus};
 use weft_control::Snapshot;
 use weft_shell::command;
@@ -37,13 +39,14 @@ fn kernel(tables: &[TableStatus]) -> Vec<Found> {
             Some(network) => format!("network {network}"),
             None => "this host".to_owned(),
         };
-        Some(found(
+        let finding = found(
             FindingId::KernelTable,
             format!("{} of {place}", table.table),
             format!("{place}: failed to update the {} table in the kernel: {error}", table.table),
             "the agent keeps retrying; run `weft check` to test for missing kernel features, \
              and look for other software that changes this table",
-        ))
+        );
+        Some(finding.about_network(&table.network))
     });
     failed.collect()
 }
@@ -52,16 +55,20 @@ fn kernel(tables: &[TableStatus]) -> Vec<Found> {
 /// process share a finding.
 fn taken_ports(readings: &Readings) -> Vec<Found> {
     let mut findings = Vec::new();
-    for (first, range, process) in weft_desired::port_runs(&readings.plane.services.host.taken) {
-        // The first port is displayed as `ADDRESS:PORT/PROTOCOL`. Replace `PORT` with the whole
-        // range.
-        let ports = first.to_string().replace(&format!(":{}/", first.port), &format!(":{range}/"));
-        let subject = format!("port {ports}");
+    for run in weft_desired::port_runs(&readings.plane.services.host.taken) {
+        let address = match run.first.address() {
+            IpAddr::V4(ip) => ip.to_string(),
+            IpAddr::V6(ip) => format!("[{ip}]"),
+        };
+        let subject = format!("port {address}:{}/{}", run.numbers(), run.first.protocol);
 
-        let holder = PortHolder::Process(process);
+        let holder = PortHolder::Process(run.value);
         let problem = holder.has(format_args!("published {subject}")) + " on this host";
         let remedy = holder.remedy("publish a different port");
-        findings.push(found(FindingId::PortTaken, subject, problem, remedy));
+        findings.push(
+            found(FindingId::PortTaken, subject, problem, remedy)
+                .about_ports(run.first.up_to(run.last)),
+        );
     }
     findings
 }
@@ -78,6 +85,7 @@ fn full_proxies(Readings { observed, .. }: &Readings) -> Vec<Found> {
             ),
             "make the backends close idle connections, or spread the clients over more hosts",
         )
+        .about_ports(port.up_to(port.port))
     });
     full.collect()
 }

@@ -24,10 +24,10 @@ fn blocked_ports(status: &Status, observed: &PlaneStatus) -> Vec<Found> {
     // Skip a port that another process has taken, because it has its own finding.
     let is_open = |port: &HostPort| status.services.host.open.contains(port);
     let blocked = observed.firewall_blocks.ports.iter().filter(|(port, _)| is_open(port));
-    let ports = port_runs(blocked).into_iter().map(|(port, ports, rule)| {
-        let subject = format!("port {ports}/{}", port.protocol);
-        let cause = Cause::firewall(&format!("connections to published {subject}"), rule);
-        finding(subject, cause)
+    let ports = port_runs(blocked).into_iter().map(|run| {
+        let subject = format!("port {}/{}", run.numbers(), run.first.protocol);
+        let cause = Cause::firewall(&format!("connections to published {subject}"), run.value);
+        finding(subject, cause).about_ports(run.first.up_to(run.last))
     });
 
     // Report a port once, even if it is blocked on several addresses.

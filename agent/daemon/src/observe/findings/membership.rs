@@ -24,7 +24,7 @@ use super::{
     readings::{FAILURE_WINDOW, Failures},
 };
 use crate::{
-    findings::{Found, found},
+    findings::{Found, Subject, found},
     membership::{issuers, renewal::may_be_issuer},
 };
 
@@ -77,7 +77,7 @@ pub(in crate::observe) fn is_removed(
     failures: &Failures,
 ) -> bool {
     let is_refused = |last: &LastFailure| {
-        last.failure.reason == FailureReason::Revoked && last.failure.text.contains(&me.to_string())
+        last.failure.reason == FailureReason::Revoked && last.failure.rejected_node() == Some(me)
     };
     statements.removed().contains_key(&me) || failures.values().any(is_refused)
 }
@@ -237,10 +237,10 @@ fn isolated(membership: &Membership, cluster: &Cluster, recent: &Failures) -> Op
 fn blocked(membership: &Membership, issuers: &Issuers) -> Vec<Found> {
     let mut blocked = membership.blocked.clone();
     blocked.retain(|node, _| !membership.statements.removed().contains_key(node));
-    let finding = |name| {
+    let finding = |name: Label| {
         found(
             FindingId::NodeBlocked,
-            format!("node {name}"),
+            Subject::node(&name),
             format!("node {name} is blocked on this host, but is still a member"),
             format!(
                 "run `{}` on {issuers}, or `{}` here",
@@ -285,7 +285,7 @@ fn undone(cluster: &Cluster, removal: &Statement, issuers: &Issuers) -> Option<F
         removal.by.map_or_else(|| "a former cluster CA".into(), |by| cluster.node_name(by));
     Some(found(
         FindingId::RemovalUndone,
-        format!("node {name}"),
+        Subject::node(&name),
         format!(
             "node {name} is still a member: {signer} removed it, but that signer was revoked by a \
              host that did not know of the removal"
@@ -303,7 +303,7 @@ fn name_conflict((name, nodes): &(Label, BTreeSet<NodeId>), issuers: &Issuers) -
     let last = ids.last().map_or("ID", String::as_str);
     found(
         FindingId::NodeNameConflict,
-        format!("node {name}"),
+        Subject::node(name),
         format!("nodes {} have the same name, {name}", ids.join(" and ")),
         format!(
             "find them with `weft node members`; on {issuers}, rename one, as with `{}`, or \
@@ -322,10 +322,9 @@ fn failed_for(reason: FailureReason, recent: &Failures) -> Rejections<'_> {
 
 /// Reports a connection that failed because a certificate has expired.
 fn expired((address, last): (SocketAddr, &LastFailure), issuers: &Issuers) -> Found {
-    let text = &last.failure.text;
-    let holder = text.split(' ').find_map(|word| word.parse::<NodeId>().ok());
-    let remedy = match holder {
-        Some(node) if !text.contains("strict_expiry") => format!(
+    let failure = &last.failure;
+    let remedy = match failure.rejected_node() {
+        Some(node) if !failure.is_strict_expiry() => format!(
             "if that node is still yours, run `{}` on {issuers}; otherwise run `{}`",
             command!("weft node admit {}", node),
             command!("weft node rm {}", node)
@@ -335,6 +334,6 @@ fn expired((address, last): (SocketAddr, &LastFailure), issuers: &Issuers) -> Fo
              join the expired host as a new node"
         ),
     };
-    let problem = format!("the connection with {address} failed: {text}");
+    let problem = format!("the connection with {address} failed: {failure}");
     found(FindingId::CertificateExpired, address.to_string(), problem, remedy)
 }

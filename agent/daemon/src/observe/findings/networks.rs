@@ -6,7 +6,7 @@ use weft_model::Network;
 use weft_shell::command;
 
 use super::Readings;
-use crate::findings::{Found, found};
+use crate::findings::{Found, Subject, found};
 
 pub(super) fn findings(readings: &Readings) -> Vec<Found> {
     [disabled(&readings.snapshot.cluster), parents(readings)].concat()
@@ -15,7 +15,7 @@ pub(super) fn findings(readings: &Readings) -> Vec<Found> {
 fn disabled(cluster: &Cluster) -> Vec<Found> {
     let conflict = |network: &Network| {
         let other = cluster.conflict(network.id)?;
-        Some(found(
+        let finding = found(
             FindingId::NetworkDisabled,
             format!("network {}", network.id.short()),
             format!(
@@ -30,7 +30,8 @@ fn disabled(cluster: &Cluster) -> Vec<Found> {
                 command!("weft network rm {}", network.id.short()),
                 command!("weft network rm {}", other.id.short())
             ),
-        ))
+        );
+        Some(finding.about_network(&network.name))
     };
     cluster.networks().filter_map(|network| conflict(network)).collect()
 }
@@ -42,7 +43,7 @@ fn parents(Readings { snapshot, parent_faults, .. }: &Readings) -> Vec<Found> {
         let fault = parent_faults.get(&parent)?;
         Some(found(
             FindingId::NetworkParent,
-            format!("network {}", network.name),
+            Subject::network(&network.name),
             format!("network {}: {fault}", network.name),
             format!(
                 "restore interface {parent} and bring it up, or remove the network with `{}`",

@@ -16,7 +16,7 @@ use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 use super::Readings;
 use crate::{
     findings::{Found, found},
-    observe::causes::Cause,
+    observe::{causes::Cause, label},
 };
 
 /// Reports peers that VXLAN packets cannot reach, or can reach only below the interface MTU.
@@ -133,6 +133,18 @@ impl<'a> Paths<'a> {
 
     /// Builds one finding for all `hosts` whose paths have `fault`.
     fn finding(&self, fault: Fault<'_>, hosts: &[(NodeId, VxlanPath)]) -> Found {
+        let nodes: Vec<_> = hosts.iter().map(|(node, _)| label(self.cluster, *node)).collect();
+        let finding = nodes.iter().fold(self.describe(fault, hosts), Found::about_node);
+
+        // A lost host explains only its own path. A lost agent explains none, because VXLAN works
+        // without the agent.
+        match (finding.id, nodes.as_slice()) {
+            (FindingId::VxlanUnreachable, [node]) => finding.caused_by(FindingId::NodeSilent, node),
+            _ => finding,
+        }
+    }
+
+    fn describe(&self, fault: Fault<'_>, hosts: &[(NodeId, VxlanPath)]) -> Found {
         let nodes: BTreeSet<_> = hosts.iter().map(|(node, _)| *node).collect_tree();
         let names = list(nodes.iter().map(|node| self.cluster.node_name(*node)));
         let addresses = list(hosts.iter().map(|(_, path)| path.vtep.to_string()));

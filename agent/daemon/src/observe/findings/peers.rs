@@ -10,7 +10,10 @@ use weft_model::{AgentLiveness, Liveness, Node, NodeId};
 use weft_shell::command;
 
 use super::{Readings, readings::FAILURE_WINDOW};
-use crate::findings::{Found, found};
+use crate::{
+    findings::{Found, Subject, found},
+    observe::label,
+};
 
 pub(super) fn findings(readings: &Readings) -> Vec<Found> {
     let cluster = &readings.snapshot.cluster;
@@ -21,7 +24,7 @@ pub(super) fn findings(readings: &Readings) -> Vec<Found> {
     if !readings.snapshot.warming_up {
         findings.extend(cluster.outdated_nodes().map(outdated));
     }
-    findings.extend(membership.over_budget.iter().map(over_budget));
+    findings.extend(membership.over_budget.iter().map(|member| over_budget(cluster, member)));
     findings
 }
 
@@ -31,12 +34,11 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
     let mut findings = Vec::new();
     for member in cluster.members().filter(|member| member.id != me) {
         let Some(node) = &member.node else { continue };
-        let subject = format!("node {}", node.name);
 
         if member.liveness == Liveness::Suspect {
             findings.push(found(
                 FindingId::NodeSilent,
-                &subject,
+                Subject::node(&node.name),
                 format!("node {} ({}) is unreachable", node.name, node.address),
                 format!(
                     "check that its agent is running, and run `{}` to find where packets are \
@@ -52,7 +54,7 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
         if node.underlay_mtu < MIN_UNDERLAY_MTU {
             findings.push(found(
                 FindingId::NodeMtu,
-                &subject,
+                Subject::node(&node.name),
                 format!(
                     "node {} has an underlay MTU of {} bytes, but networks need at least \
                      {MIN_UNDERLAY_MTU}",
@@ -67,7 +69,7 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
         if unknown > 0 {
             findings.push(found(
                 FindingId::NodeNewer,
-                &subject,
+                Subject::node(&node.name),
                 format!(
                     "node {} publishes {unknown} records that this version of weft cannot decode",
                     node.name
@@ -89,9 +91,9 @@ fn agents(readings: &Readings) -> Vec<Found> {
     for member in peers.filter(|member| member.liveness == Liveness::Alive) {
         let Some(node) = &member.node else { continue };
         let Some(why) = connection_failure(readings, member.id, node) else { continue };
-        findings.push(found(
+        let finding = found(
             FindingId::AgentUnreachable,
-            format!("node {}", node.name),
+            Subject::node(&node.name),
             format!(
                 "cannot connect to the agent on {} at {}: {}; its containers keep \
                  running, but this host may miss updates about them",
@@ -102,7 +104,8 @@ fn agents(readings: &Readings) -> Vec<Found> {
                  check that the firewalls of both hosts allow UDP port {}",
                 node.address.port()
             ),
-        ));
+        );
+        findings.push(finding.caused_by(FindingId::NodeSilent, &node.name));
     }
     findings
 }
@@ -134,7 +137,7 @@ fn outdated(node: &Node) -> Found {
     let Node { name, version, .. } = node;
     found(
         FindingId::NodeOutdated,
-        format!("node {name}"),
+        Subject::node(name),
         format!(
             "node {name} (version {version}) is more than one release behind; it may ignore newer \
              kinds of policies and choose other backends, and new services and settings are refused"
@@ -146,7 +149,7 @@ fn outdated(node: &Node) -> Found {
     )
 }
 
-fn over_budget(member: &OverBudget) -> Found {
+fn over_budget(cluster: &Cluster, member: &OverBudget) -> Found {
     found(
         FindingId::NodeOverBudget,
         format!("node {}", member.node),
@@ -154,4 +157,5 @@ fn over_budget(member: &OverBudget) -> Found {
         "run `weft ps` to see the containers on that node, and move some of them to \
                  other hosts",
     )
+    .about_node(&label(cluster, member.node))
 }

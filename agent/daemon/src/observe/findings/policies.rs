@@ -6,7 +6,7 @@ use weft_control::cluster::Cluster;
 use weft_model::{Label, Policy, PolicyTarget};
 use weft_shell::command;
 
-use crate::findings::{Found, found};
+use crate::findings::{Found, Subject, found};
 
 /// Reports each learning policy. Such a policy temporarily allows traffic that the network would
 /// deny by default, so the operator should know that it is active.
@@ -41,7 +41,7 @@ fn learning_policy(network: &Label, name: &Label, policy: &Policy) -> Option<Fou
 
     Some(found(
         FindingId::PolicyLearning,
-        format!("policy {name} in network {network}"),
+        Subject::in_network(format!("policy {name}"), network),
         format!(
             "learning lifts the default deny of network {network} for {from} until {}",
             rfc3339(until)
@@ -64,7 +64,7 @@ fn widened_policy(network: &Label, name: &Label, policy: &Policy) -> Option<Foun
 
     Some(found(
         FindingId::NodeNewer,
-        format!("policy {name} in network {network}"),
+        Subject::in_network(format!("policy {name}"), network),
         format!(
             "this version of weft cannot read all of policy {name} in network {network}, so \
              this host applies it to connections from {from} to {to}"

@@ -105,7 +105,8 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
 
     let within = project.map_or_default(|project| format!(" in project {project}"));
     let subject = format!("name {name}{within} of network {network}");
-    Some(found(FindingId::NameAmbiguous, subject, format!("network {network}: {problem}"), remedy))
+    let problem = format!("network {network}: {problem}");
+    Some(found(FindingId::NameAmbiguous, subject, problem, remedy).about_network(network))
 }
 
 /// Reports that `client` gets no address for `name`, because only other projects are running it.
@@ -128,7 +129,7 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
     });
     let hosts: Vec<_> = hosts.map(|(node, _)| cluster.node_name(node)).collect();
 
-    Some(found(
+    let finding = found(
         FindingId::NameWithheld,
         format!("name {name} in project {project} of network {network}"),
         format!(
@@ -142,7 +143,8 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
             choices(&holders),
             hosts.join(", ")
         ),
-    ))
+    );
+    Some(finding.about_network(network))
 }
 
 #[cfg(test)]

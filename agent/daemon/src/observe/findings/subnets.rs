@@ -81,10 +81,11 @@ fn shortage(
         let node = cluster.node_name(me);
         problem += &format!(", but {node} can get none: other nodes use all remaining blocks");
     }
-    Some(found(
+    let finding = found(
         FindingId::AddressesLow,
         format!("{family} subnet of network {name}"),
         problem,
         "remove unused containers and services, or move them to a network with a larger subnet",
-    ))
+    );
+    Some(finding.about_network(name))
 }

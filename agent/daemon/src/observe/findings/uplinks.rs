@@ -12,7 +12,7 @@ use weft_desired::{NatStatus, PlaneStatus};
 use weft_model::Network;
 use weft_shell::command;
 
-use crate::findings::{Found, found};
+use crate::findings::{Found, Subject, found};
 
 pub(super) fn findings(snapshot: &Snapshot, observed: &PlaneStatus) -> Vec<Found> {
     let NatStatus { range, ranges, is_shared, missed_rule, .. } = observed.nat.clone();
@@ -88,7 +88,7 @@ fn hides_site(snapshot: &Snapshot, network: &Network, nat_ranges: &[IpNet]) -> O
         "subnet {subnet} of network {name} overlaps {conflict}, so this host's containers in that \
          network cannot reach the addresses that both have"
     );
-    Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
+    Some(found(FindingId::SubnetOverlap, Subject::network(name), problem, new_network(network)))
 }
 
 /// Reports two networks that were created concurrently and got the same subnet. Only the one whose
@@ -101,7 +101,7 @@ fn same_subnet(snapshot: &Snapshot, network: &Network) -> Option<Found> {
         "networks {other} and {name} were created at once and have the same subnet, so no \
          container can join both"
     );
-    Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
+    Some(found(FindingId::SubnetOverlap, Subject::network(name), problem, new_network(network)))
 }
 
 /// Returns the remedy of replacing `network` with one that has a free subnet.
@@ -133,7 +133,7 @@ fn too_narrow(snapshot: &Snapshot, network: &Network) -> Option<Found> {
 
     Some(found(
         FindingId::QuicMtu,
-        format!("network {name}"),
+        Subject::network(name),
         format!(
             "the underlay limits network {name} to an MTU of {mtu} bytes, which also applies \
                  to egress and published ports; QUIC and HTTP/3 need up to {QUIC_PACKET_BYTES}"

@@ -284,6 +284,7 @@ impl Reading<'_> {
             addresses: endpoint.ips().collect(),
             state: service.readiness(backend).state().into(),
             reason: self.reason(service, backend),
+            cause: explain(service.readiness(backend)).map(str::to_owned),
             weight: if service.is_used(backend) { weight(endpoint) } else { 0 },
             connections: None,
         }

@@ -362,6 +362,7 @@ fn creation_finding(network: &Network, error: &ClientError) -> Found {
             command!("docker network rm {}", name)
         ),
     )
+    .about_network(&network.name)
 }
 
 /// Builds the finding for a deleted network that Docker refused to remove.

@@ -79,4 +79,5 @@ fn finding(container: &str, network: &str) -> Found {
             command!("docker network connect {} {}", network, container)
         ),
     )
+    .about_network(&Label::standing_for(network))
 }

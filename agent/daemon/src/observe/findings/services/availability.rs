@@ -9,7 +9,7 @@ use weft_control::{
 };
 use weft_findings::lists::and_more;
 use weft_host::container::labels::VOLUME;
-use weft_model::{Endpoint, Label, Liveness, Network, Prefer};
+use weft_model::{Endpoint, Label, Liveness, Network, PortRange, Prefer};
 use weft_shell::command;
 
 use super::clients::Clients;
@@ -21,6 +21,7 @@ use crate::{
         causes::{AGENT_STOPPED, explain},
         exits::Crash,
         findings::Readings,
+        label,
     },
 };
 
@@ -83,7 +84,11 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, crashes: &[Crash]) -> Option<Foun
         "{service}{}: no backend works, because container {name} {restarts}{failure} on {node}",
         in_project(endpoint)
     );
-    Some(found(FindingId::ServiceDown, subject, problem, crash_remedy(crash, network, &node)))
+    Some(
+        found(FindingId::ServiceDown, subject, problem, crash_remedy(crash, network, &node))
+            .about_network(network)
+            .about_service(&group.service),
+    )
 }
 
 /// Returns whether another project has a running or crashed backend of the crashed service.
@@ -142,7 +147,7 @@ fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found
     }
 
     let name = subject(network, service);
-    Some(found(
+    let finding = found(
         FindingId::ServiceAddress,
         &name,
         format!(
@@ -162,7 +167,8 @@ fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found
                 network.name
             )
         ),
-    ))
+    );
+    Some(finding.about_network(&network.name).about_service(service.name))
 }
 
 /// Reports a declared service that prefers local backends but balances no connections.
@@ -174,7 +180,7 @@ fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Fou
     }
 
     let name = subject(network, service);
-    Some(found(
+    let finding = found(
         FindingId::OptionIgnored,
         &name,
         format!("{name}: --prefer local has no effect without a VIP or a published port"),
@@ -186,7 +192,8 @@ fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Fou
                 network.name
             )
         ),
-    ))
+    );
+    Some(finding.about_network(&network.name).about_service(service.name))
 }
 
 /// Reports each group of backends that has no ready member, unless one of `crashes` explains it.
@@ -229,7 +236,7 @@ fn outages(
         };
         // The subject needs the project only to tell several groups apart.
         let subject = if projects.len() > 1 { &heading } else { &name };
-        findings.push(outage.finding(subject, &heading));
+        findings.push(outage.finding(network, service, subject, &heading));
     }
 
     // Report single ports only if no finding covers the service itself.
@@ -276,7 +283,8 @@ fn port_outages(cluster: &Cluster, network: &Network, service: &ServiceView<'_>)
         let backends: Vec<_> = service.backends_of(port).collect();
         if let Some(outage) = outage(cluster, network, service, &backends) {
             let subject = format!("{name} on port {}/{}", port.ports(), port.protocol);
-            findings.push(outage.finding(&subject, &subject));
+            let finding = outage.finding(network, service, &subject, &subject);
+            findings.push(finding.about_ports([PortRange::of(port)]));
         }
     }
     findings
@@ -312,11 +320,22 @@ fn has_port(service: &ServiceView<'_>, backends: &[Backend<'_>]) -> bool {
 struct Outage {
     problem: String,
     remedy: String,
+    /// The hosts of the backends that cannot be reached.
+    lost_nodes: Vec<Label>,
 }
 
 impl Outage {
-    fn finding(self, subject: &str, heading: &str) -> Found {
-        found(FindingId::ServiceDown, subject, format!("{heading}: {}", self.problem), self.remedy)
+    fn finding(
+        self,
+        network: &Network,
+        service: &ServiceView<'_>,
+        subject: &str,
+        heading: &str,
+    ) -> Found {
+        let problem = format!("{heading}: {}", self.problem);
+        let finding = found(FindingId::ServiceDown, subject, problem, self.remedy);
+        let finding = self.lost_nodes.iter().fold(finding, Found::caused_by_loss_of);
+        finding.about_network(&network.name).about_service(service.name)
     }
 }
 
@@ -355,7 +374,10 @@ fn outage<'a>(
     } else {
         unready_remedy(network, service, backend, &node)
     };
-    Some(Outage { problem, remedy })
+
+    let lost = failed.iter().filter(|(_, readiness)| *readiness == Readiness::HostUnreachable);
+    let lost_nodes = lost.map(|(backend, _)| label(cluster, backend.node)).collect();
+    Some(Outage { problem, remedy, lost_nodes })
 }
 
 /// Explains how to restore a service whose first failed `backend` is on `node`.

@@ -10,7 +10,7 @@ use weft_control::{
     services::port_index::PortIndex,
 };
 use weft_findings::lists::and_more;
-use weft_model::{Network, Publication};
+use weft_model::{Network, PortRange, Publication};
 use weft_shell::command;
 
 use crate::{
@@ -59,6 +59,7 @@ fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
             command!("weft network update {} --dismiss-conflicts", reference(cluster, network))
         ),
     )
+    .about_network(&network.name)
 }
 
 /// Reports the declared service ports that another service, or a container on this host, has taken.
@@ -114,6 +115,9 @@ fn port_conflict(
     );
     let change = format!("run `{unpublish}` and publish another port");
     found(FindingId::PortConflict, &subject, holder.has(&subject), holder.remedy(&change))
+        .about_network(&network.name)
+        .about_service(service.name)
+        .about_ports([PortRange::of(publication)])
 }
 
 /// Returns the text by which a suggested command should refer to `network`. That is its name, or

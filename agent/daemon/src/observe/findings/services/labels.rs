@@ -24,7 +24,7 @@ const OTHER_PORT: &str = "choose another port in the label weft.publish";
 pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     let cluster = &snapshot.cluster;
     let mut findings: Vec<_> =
-        cluster.label_faults().iter().map(|fault| describe(cluster, fault)).collect();
+        cluster.label_faults().iter().map(|fault| finding(cluster, fault)).collect();
     findings.extend(replaced_ports(snapshot));
 
     let mut seen = BTreeSet::new();
@@ -33,6 +33,24 @@ pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
 }
 
 /// Turns a fault in a service's labels into a finding.
+fn finding(cluster: &Cluster, fault: &LabelFault) -> Found {
+    let port = match &fault.kind {
+        LabelFaultKind::PortNotAllowed(port) | LabelFaultKind::PortHeld(port, _) => Some(&**port),
+        _ => None,
+    };
+    with_fields(describe(cluster, fault), cluster, &fault.service, port)
+}
+
+fn with_fields(
+    finding: Found,
+    cluster: &Cluster,
+    service: &ServiceKey,
+    port: Option<&Publication>,
+) -> Found {
+    let network = cluster.network(service.network).map(|network| &network.name);
+    finding.about_network(network).about_service(&service.name).about_ports(port.map(PortRange::of))
+}
+
 fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Found {
     let name = service.name.as_service();
     let network = network_name(cluster, service.network);
@@ -133,12 +151,9 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
             let key = ServiceKey { network: service.network, name: service.name.clone() };
             let subject = format!("port {} of {}", port_name(port), service_name(cluster, &key));
             let holder = PortHolder::Container(&owner.name);
-            findings.push(found(
-                FindingId::LabelConflict,
-                &subject,
-                holder.has(&subject),
-                holder.remedy(OTHER_PORT),
-            ));
+            let remedy = holder.remedy(OTHER_PORT);
+            let finding = found(FindingId::LabelConflict, &subject, holder.has(&subject), remedy);
+            findings.push(with_fields(finding, cluster, &key, Some(port)));
         }
     }
     findings

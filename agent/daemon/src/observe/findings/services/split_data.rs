@@ -115,6 +115,7 @@ fn describe(
          {REPLICATED}=true"
     );
     found(FindingId::DataSplit, &subject, problem(cluster, &subject, copies), remedy)
+        .about_service(name)
 }
 
 fn problem(cluster: &Cluster, subject: &str, copies: &Copies<'_>) -> String {

@@ -81,7 +81,10 @@ impl<'a> Repair<'a> {
         if remedy.len() > MAX_REMOTE_TEXT {
             remedy = format!("only `weft status` on {host} shows all of this text: {remedy}");
         }
-        Some(found(FindingId::DockerNetwork, format!("network {name}"), problem, remedy))
+        Some(
+            found(FindingId::DockerNetwork, format!("network {name}"), problem, remedy)
+                .about_network(&Label::standing_for(name)),
+        )
     }
 
     /// Returns the remedy for a Compose project's network. It refers to `weft compose check`,

@@ -145,6 +145,22 @@ pub struct EndpointStatus {
     pub service: Option<Label>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    #[serde(flatten)]
+    pub group: ReplicaGroup,
+}
+
+/// The names that a container shares with its replicas and its replacements.
+#[derive(
+    Clone, Debug, Default, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
+)]
+pub struct ReplicaGroup {
+    /// The container's service, or else its own name, followed by `.PROJECT` if it has a project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub qualified_name: Option<String>,
+    /// The container's Compose project, Swarm stack or Nomad job, as it is written after a
+    /// service's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// A container's traffic counters on one network since it was attached.

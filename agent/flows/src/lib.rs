@@ -36,7 +36,7 @@ pub use self::{
     excerpt::excerpt,
     suggest::{Hints, audits, named, related},
     used_names::name_refusals,
-    verdicts::{broken, judge, selector},
+    verdicts::{broken, judge, replica_group, selector},
 };
 
 const DNS_PORT: u16 = 53;

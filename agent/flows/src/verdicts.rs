@@ -3,8 +3,11 @@
 
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
-use weft_api::types::{Flow, FlowEnd, FlowEndKind, FlowReport, FlowVerdict, Queries};
-use weft_container::labels::{DNS_LABEL, ENGINE_DNS_LABEL, server_address, stable_selector};
+use weft_api::types::{Flow, FlowEnd, FlowEndKind, FlowReport, FlowVerdict, Queries, ReplicaGroup};
+use weft_container::{
+    labels::{DNS_LABEL, ENGINE_DNS_LABEL, server_address, stable_selector},
+    naming,
+};
 use weft_control::{
     cluster::Cluster,
     projection::{
@@ -14,7 +17,7 @@ use weft_control::{
 use weft_desired::{NetworkPolicy, Verdict};
 use weft_model::{
     CollectTree as _, DeclaredServices as _, Endpoint, EndpointId, Label, Network, Policy,
-    PolicyPort, Selector, is_admissible,
+    PolicyPort, Selector, is_admissible, project_name,
 };
 
 use crate::{
@@ -37,7 +40,7 @@ impl<'a> Containers<'a> {
     }
 }
 
-/// Sets the selectors and the current verdicts in `report`. If a flow's containers are unknown
+/// Sets the selectors, groups and current verdicts in `report`. If a flow's containers are unknown
 /// here, it keeps the selectors and the verdict that its host reported. Removes the flows of DNS
 /// queries that weft itself forwarded.
 pub fn judge(cluster: &Cluster, report: &mut FlowReport) {
@@ -62,9 +65,11 @@ fn judge_flow(cluster: &Cluster, containers: &Containers<'_>, flow: &mut Flow) {
     let destination = containers.at(&flow.destination);
     if let Some(to) = destination {
         flow.destination_selector = selector_text(cluster, to);
+        flow.destination.group = replica_group(cluster, to);
     }
     let Some(from) = containers.at(&flow.source) else { return };
     flow.source_selector = selector_text(cluster, from);
+    flow.source.group = replica_group(cluster, from);
 
     let to = match destination {
         Some(endpoint) => Target::Endpoint(endpoint),
@@ -115,6 +120,7 @@ fn judge_queries(cluster: &Cluster, containers: &Containers<'_>, queries: &mut Q
     let Some(network) = cluster.network(queries.network_id) else { return };
     let Some(from) = containers.at(&queries.source) else { return };
     queries.source_selector = selector_text(cluster, from);
+    queries.source.group = replica_group(cluster, from);
 
     if let Some(policy) = refusing_name(cluster, network, from, &queries.domain) {
         queries.current_verdict = Some(FlowVerdict::Denied);
@@ -252,6 +258,21 @@ pub(crate) fn selector_text(cluster: &Cluster, endpoint: &Endpoint) -> Option<St
     selector(cluster, endpoint).map(|selector| selector.to_string())
 }
 
+/// Returns the names of the containers that the [`selector`] of `endpoint` matches.
+pub fn replica_group(cluster: &Cluster, endpoint: &Endpoint) -> ReplicaGroup {
+    let name = service(cluster, endpoint)
+        .map(String::from)
+        .or_else(|| endpoint.labels.get(naming::SERVICE).cloned())
+        .unwrap_or_else(|| endpoint.name.to_string());
+    let project = project_name(&endpoint.labels);
+
+    let qualified_name = match &project {
+        Some(project) => format!("{name}.{project}"),
+        None => name,
+    };
+    ReplicaGroup { qualified_name: Some(qualified_name), project }
+}
+
 /// Describes the end of a flow at `address`, whose holder was `endpoint`.
 pub(crate) fn end(
     cluster: &Cluster,
@@ -269,6 +290,7 @@ pub(crate) fn end(
         address,
         endpoint: endpoint.map(|endpoint| endpoint.id),
         service: endpoint.and_then(|endpoint| service(cluster, endpoint)),
+        group: endpoint.map_or_default(|endpoint| replica_group(cluster, endpoint)),
     }
 }
 

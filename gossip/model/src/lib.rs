@@ -73,7 +73,9 @@ pub use policy::{
     Domain, Egress, InvalidDomain, PolicyPorts, PolicyTarget, Resolvable, is_admissible,
 };
 pub use policy::{InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
-pub use project::{QualifiedName, dependencies, one_off_label, project_labels, project_of};
+pub use project::{
+    QualifiedName, dependencies, one_off_label, project_labels, project_name, project_of,
+};
 pub use protocol::{Protocol, UnknownProtocol};
 pub use public_address::is_public;
 pub use record::{ReadRecord, Record};

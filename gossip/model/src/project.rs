@@ -2,7 +2,7 @@
 
 mod qualified_name;
 
-pub use self::qualified_name::QualifiedName;
+pub use self::qualified_name::{QualifiedName, project_name};
 use crate::{CollectTree as _, Endpoint, Label, Labels};
 
 pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";

@@ -6,6 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::{Endpoint, EndpointId, Label, NetworkId};
 
+use super::ReplicaGroup;
+
 /// The time for which a host keeps a flow after it was last seen.
 pub const FLOW_HISTORY: Duration = Duration::from_hours(7 * 24);
 
@@ -92,6 +94,8 @@ pub struct FlowEnd {
     /// The service that the container backs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<Label>,
+    #[serde(flatten)]
+    pub group: ReplicaGroup,
 }
 
 #[derive(

@@ -427,6 +427,7 @@ fn endpoint_status(
             .is_some_and(Condition::is_draining),
         service: endpoint.service.clone(),
         labels: endpoint.labels.clone(),
+        group: weft_flows::replica_group(&snapshot.cluster, endpoint),
     }
 }
 

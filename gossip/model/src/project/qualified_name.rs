@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr};
 
 use sha2::{Digest, Sha256};
 
-use crate::{DnsName, Endpoint, Label, parse};
+use crate::{DnsName, Endpoint, Label, Labels, parse, project_of};
 
 /// `SERVICE.PROJECT`, or `GROUP.JOB.NAMESPACE` for a Nomad job outside the default namespace.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -123,6 +123,17 @@ impl QualifiedName {
     }
 }
 
+/// Returns the project that `labels` name, as it is written after a service's name. Unlike
+/// [`QualifiedName::project`], it need not be valid in DNS.
+pub fn project_name(labels: &Labels) -> Option<String> {
+    let project = project_of(labels)?.to_ascii_lowercase();
+    Some(match project.split_once('/') {
+        Some((DEFAULT_NAMESPACE, job)) => job.to_owned(),
+        Some((namespace, job)) => format!("{job}.{namespace}"),
+        None => project,
+    })
+}
+
 impl Label {
     /// Returns the name of a service record as users write it.
     pub fn as_service(&self) -> String {
@@ -161,6 +172,25 @@ const MAX_LEN: usize = Label::MAX_LEN - 9;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn project_name_is_spelt_as_in_a_qualified_name() {
+        let job = ("com.hashicorp.nomad.job_id", "shop");
+        for (pairs, expected) in [
+            (vec![("com.docker.compose.project", "Shop")], "shop"),
+            (vec![("com.docker.stack.namespace", "shop")], "shop"),
+            (vec![job], "shop"),
+            (vec![job, ("com.hashicorp.nomad.namespace", "qa")], "shop.qa"),
+        ] {
+            let labels: Labels =
+                pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
+            let name = QualifiedName::new(&"web".parse().unwrap(), &project_of(&labels).unwrap());
+
+            assert_eq!(project_name(&labels).unwrap(), expected);
+            assert_eq!(name.unwrap().project(), expected);
+        }
+        assert_eq!(project_name(&Labels::new()), None);
+    }
 
     #[test]
     fn record_name_is_stable_and_reversible() {

@@ -227,6 +227,7 @@ fn endpoint(host: &Host, container: &Container, run: &Run) -> EndpointStatus {
         draining: run.is_drained,
         service: None,
         labels: labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect_tree(),
+        group: Default::default(),
     }
 }
 

@@ -40,8 +40,8 @@ test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts
 RELEASE_SUITES += test-dashboard
 test-dashboard.reads = $(call tests,operator)
 test-dashboard: deps engine-deps lab-build ## Test the dashboard in Chromium
-	@deploy/deps.sh browser
-	$(SUITE) 'ignored($@)'
+	@deploy/deps.sh browser ssh
+	$(WITH_PREVIOUS) $(SUITE) 'ignored($@)'
 
 RELEASE_SUITES += test-recipes
 test-recipes.reads = $(call tests,services) docs/guides/ingress.md docs/guides/outside-access.md \

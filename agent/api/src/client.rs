@@ -89,6 +89,11 @@ impl Client {
         Self { deadline: self.deadline.saturating_add(extra), ..self.clone() }
     }
 
+    /// Returns a copy of the client whose requests fail after `deadline`.
+    pub fn with_deadline(&self, deadline: Duration) -> Self {
+        Self { deadline, ..self.clone() }
+    }
+
     /// Returns a copy of the client without the progress line, for requests that are expected to be
     /// slow.
     pub fn without_progress(&self) -> Self {

@@ -2,6 +2,8 @@
 
 mod agreement;
 mod browser;
+mod commands;
+mod outages;
 
 use std::{fs, sync::Arc, time::Duration};
 
@@ -14,6 +16,7 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// The tooltips of the map's arrows and boxes, which are also their accessible names.
 const ARROWS: &str = ".link > title";
 const BOXES: &str = ".box > title";
+const CHIPS: &str = ".host .chip";
 const SERVICES: &str = "[aria-label=Services] td.name";
 /// True if each project's frame surrounds that project's boxes, and no others.
 const FRAMES_MATCH_PROJECTS: &str = "[...document.querySelectorAll('.project')].every((frame) =>
@@ -43,7 +46,7 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
         let get = format!("curl -s -o /dev/null -w '%{{http_code}}' {options} '{url}'");
         host.sh(&get)
     };
-    for hidden in ["", "app.js", "v1/status", "metrics", "?key=0"] {
+    for hidden in ["", "app.js", "cluster.json", "v1/flows", "?key=0"] {
         ensure!(
             code("", &format!("{page}{hidden}"))? == "401",
             "{hidden:?} is served without the key"
@@ -51,9 +54,9 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     }
 
     let endpoints = host.weft_json("ps")?;
-    let id = endpoints[0]["id"].as_str().context("the endpoint has no id")?;
+    let id = endpoints[0]["node_id"].as_str().context("the endpoint has no node")?;
     let mut browser = Browser::start(host)?;
-    browser.open(&format!("{address}#/container/{id}"))?;
+    browser.open(&format!("{address}#/container/{id}/web-on-h2"))?;
     browser.shows("body", &["No problems", "h2", "web-on-h2", "storefront", "10.40.0.0/24"])?;
     // The label's markup is shown as text.
     browser.shows("aside", &["tier=<b>front</b>", "Path", "8000->80/tcp"])?;
@@ -159,7 +162,7 @@ fn service_map_draws_each_dependency_once() -> anyhow::Result<()> {
     browser.lists(BOXES, &boxes)?;
     browser.lists(".map a.chip", &["idle"])?;
     browser.lists("[aria-label=Policies] td.policy", &[&deny, &audit, &allow, &egress])?;
-    browser.shows("[aria-label=Policies]", &["pay.example.com", "0.0.0.0/0, ::/0"])?;
+    browser.shows("[aria-label=Policies]", &["pay.example.com", "0.0.0.0/0,::/0"])?;
 
     // The filter applies to the map and the table.
     browser.activate(".filter button", "Denied")?;
@@ -255,7 +258,7 @@ fn dashboard_keeps_projects_apart() -> anyhow::Result<()> {
 
     // The filter applies to both views, and keeps the project's clients on the map.
     browser.activate("[aria-label='Filter by project'] button", "prod")?;
-    browser.lists(".host .chip", &["prod-web", "prod-db"])?;
+    browser.lists(CHIPS, &["prod-web", "prod-db"])?;
     browser.lists(SERVICES, &["db.prod", "web.prod"])?;
     browser.activate("nav a", "Service map")?;
     browser.lists(ARROWS, &arrows[1..])?;

@@ -101,3 +101,10 @@ pub struct BackendStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<u64>,
 }
+
+impl BackendStatus {
+    /// Returns whether the backend counts as ready in a service's summary.
+    pub fn can_serve(&self) -> bool {
+        matches!(&*self.state, "ready" | "standby")
+    }
+}

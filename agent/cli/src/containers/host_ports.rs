@@ -83,20 +83,20 @@ impl HostPorts {
     }
 }
 
-/// Consecutive published ports.
+/// Consecutive published ports, with the field names of a service's publication.
 #[derive(Serialize)]
 pub(super) struct Run {
-    /// The host's ports, behind its address unless they are open on all addresses.
-    host: String,
-    container: String,
+    host_ip: Option<IpAddr>,
+    port: u16,
+    target: u16,
+    count: usize,
     protocol: Protocol,
-    is_loopback: bool,
+    text: String,
 }
 
 /// Formats `ports` as `docker ps` does, with consecutive ones as a range.
 pub(super) fn ranges(ports: Vec<PublishedPort>) -> Vec<String> {
-    let describe = |run: Run| format!("{}->{}/{}", run.host, run.container, run.protocol);
-    runs(ports).into_iter().map(describe).collect()
+    runs(ports).into_iter().map(|run| run.text).collect()
 }
 
 pub(super) fn runs(mut ports: Vec<PublishedPort>) -> Vec<Run> {
@@ -121,10 +121,7 @@ fn describe_run(run: &[PublishedPort]) -> Run {
         Some(IpAddr::V4(ip)) => format!("{ip}:"),
         Some(IpAddr::V6(ip)) => format!("[{ip}]:"),
     };
-    Run {
-        host: format!("{address}{}", span(host_port)),
-        container: span(container_port),
-        protocol,
-        is_loopback: host_ip.is_some_and(|ip| ip.is_loopback()),
-    }
+
+    let text = format!("{address}{}->{}/{protocol}", span(host_port), span(container_port));
+    Run { host_ip, port: host_port, target: container_port, count: run.len(), protocol, text }
 }

@@ -1,3 +1,5 @@
+mod views;
+
 use std::{
     io::Write,
     net::{Ipv4Addr, SocketAddr},
@@ -15,12 +17,11 @@ use axum::{
 };
 use clap::Args;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::{net::TcpListener, signal};
 use weft_terminal::output::Output;
 
-use super::causes;
-use crate::{Client, client::ClientError, cluster::nodes, containers::ps};
+use crate::{Client, client::ClientError};
 
 /// Serve a read-only web dashboard
 ///
@@ -39,7 +40,7 @@ pub(crate) struct Dashboard {
 impl Dashboard {
     pub(crate) async fn run(self, agent: Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // Fail early, with the client's error, if the agent is unreachable.
-        agent.status_json().await?;
+        let node = agent.status().await?.node.id;
 
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
         let listener = TcpListener::bind(address).await;
@@ -50,7 +51,9 @@ impl Dashboard {
         out.show_line(&json!({"url": url}), &url)?;
         out.flush()?;
 
-        let served = axum::serve(listener, router(agent, address.port(), key));
+        let cookie = format!("weft-{}-{}={}", node.short(), address.port(), secret());
+        let auth = Auth { key: Mutex::new(Some(key)), cookie };
+        let served = axum::serve(listener, router(agent.without_progress(), auth));
         let end = async {
             let _ = signal::ctrl_c().await;
         };
@@ -63,14 +66,12 @@ impl Dashboard {
 struct Auth {
     /// The login key in the URL. It is single-use because URLs remain in the browser history.
     key: Mutex<Option<String>>,
-    /// The session cookie, as `name=value`. The name includes the port because browsers share
-    /// cookies between all ports of a host.
+    /// The session cookie, as `name=value`. The name includes the node and the port, because
+    /// browsers share cookies between all ports of a host, and so between SSH tunnels.
     cookie: String,
 }
 
-fn router(agent: Client, port: u16, key: String) -> Router {
-    let cookie = format!("weft-{port}={}", secret());
-    let auth = Arc::new(Auth { key: Mutex::new(Some(key)), cookie });
+fn router(agent: Client, auth: Auth) -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(async move || ([(header::CONTENT_TYPE, kind)], text))
     };
@@ -88,16 +89,15 @@ fn router(agent: Client, port: u16, key: String) -> Router {
         .route("/map.js", file(script, include_str!("dashboard/map.js")))
         .route("/policies.js", file(script, include_str!("dashboard/policies.js")))
         .route("/preact.js", file(script, include_str!("dashboard/preact.js")))
-        .route("/projects.js", file(script, include_str!("dashboard/projects.js")))
         .route("/search.js", file(script, include_str!("dashboard/search.js")))
         .route("/state.js", file(script, include_str!("dashboard/state.js")))
-        .route("/containers.json", get(containers))
-        .route("/findings.json", get(grouped_findings))
-        .route("/nodes.json", get(nodes_with_states))
-        .route("/metrics", get(proxy))
-        .route("/v1/{*path}", get(proxy))
+        .route("/cluster.json", get(views::cluster))
+        .route("/hosts.json", get(views::hosts))
+        .route("/policies.json", get(views::policies))
+        .route("/v1/flows", get(proxy))
+        .route("/v1/resolve", get(proxy))
         .with_state(Arc::new(agent))
-        .layer(middleware::from_fn_with_state(auth, authenticate))
+        .layer(middleware::from_fn_with_state(Arc::new(auth), authenticate))
 }
 
 /// Proxies a request to the agent's API. The router passes only `GET` requests.
@@ -107,28 +107,6 @@ async fn proxy(State(agent): State<Arc<Client>>, uri: Uri) -> Response {
         Ok((status, kind, body)) => (status, [(header::CONTENT_TYPE, kind)], body).into_response(),
         Err(error) => BadGateway(error).into_response(),
     }
-}
-
-/// Returns the findings of all hosts, grouped as `weft status` shows them.
-async fn grouped_findings(State(agent): State<Arc<Client>>) -> Result<Json<Value>, BadGateway> {
-    let cluster = agent.findings().await?;
-    Ok(Json(json!({"findings": causes::group(&cluster), "unknown_nodes": cluster.unknown_nodes})))
-}
-
-async fn containers(State(agent): State<Arc<Client>>) -> Result<Json<Value>, BadGateway> {
-    Ok(Json(ps::details::read(&agent).await?))
-}
-
-/// Returns the nodes, each with the state that `weft nodes` shows as the field `shown`.
-async fn nodes_with_states(State(agent): State<Arc<Client>>) -> Result<Json<Value>, BadGateway> {
-    let findings = agent.status().await?.findings;
-    let mut entries = Vec::new();
-    for node in agent.nodes().await? {
-        let mut entry = json!(node);
-        entry["shown"] = nodes::state(&node, &findings).into();
-        entries.push(entry);
-    }
-    Ok(Json(entries.into()))
 }
 
 /// A failed request to the agent.

@@ -129,28 +129,34 @@ fn is_quit(key: &KeyEvent) -> bool {
     interrupts || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
 }
 
-/// Fetches the local status and the traffic counters of every live node. Skips nodes that do not
-/// respond.
 async fn read(agent: &Client) -> anyhow::Result<Reading> {
     let status = agent.status().await?;
     let nodes = agent.nodes().await?;
 
+    let at = Instant::now();
+    let findings = weft_terminal::findings::of_cluster(agent, &status);
+    let (findings, traffic) = tokio::join!(findings, read_traffic(agent, &nodes));
+    Ok(Reading { at, status, findings: findings?, nodes, traffic })
+}
+
+/// Fetches the traffic counters of every live node, by its name. Skips nodes that do not respond.
+pub(super) async fn read_traffic(
+    agent: &Client,
+    nodes: &[NodeStatus],
+) -> BTreeMap<Label, Vec<ContainerTraffic>> {
     let mut requests = JoinSet::new();
     for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
-        let agent = agent.without_progress();
+        let agent = agent.without_progress().with_deadline(TRAFFIC_DEADLINE);
         let node = node.clone();
         requests.spawn(async move {
             let traffic = agent.traffic_on(&node).await.ok()?;
             Some((node.name, traffic))
         });
     }
-
-    let at = Instant::now();
-    let findings = weft_terminal::findings::of_cluster(agent, &status).await?;
-    let traffic = requests.join_all().await.into_iter().flatten().collect_tree();
-    Ok(Reading { at, status, findings, nodes, traffic })
+    requests.join_all().await.into_iter().flatten().collect_tree()
 }
 
+const TRAFFIC_DEADLINE: Duration = Duration::from_secs(5);
 const HEADINGS: [&str; 6] = ["CONTAINER", "NETWORK", "HOST", "RX", "TX", "PACKETS/S"];
 
 fn row(container: &Rate) -> [String; 6] {

@@ -466,33 +466,35 @@ const HEADINGS: [&str; 10] = [
 /// Returns a policy's table row. Selectors, ranges, domains and ports are shown in the syntax of
 /// the command-line options.
 fn row(status: &PolicyStatus) -> [String; 10] {
-    let policy @ weft_model::Policy { action, from, audit, .. } = &status.policy.to_policy();
-
-    let mode = if policy.is_learning() {
-        "learn"
-    } else if *audit {
-        "audit"
-    } else if policy.is_dismissal() {
-        "dismiss"
-    } else {
-        "enforce"
-    };
+    let policy @ weft_model::Policy { action, from, .. } = &status.policy.to_policy();
     [
         status.name.to_string(),
         status.network.to_string(),
         action.as_str().into(),
         from.to_string(),
         destination_cell(policy),
-        ports_cell(policy),
+        ports_cell(policy).unwrap_or_else(|| "-".into()),
         output::list((*action == PolicyAction::Deny).then_some(status.refused)),
-        mode.into(),
+        mode(policy).into(),
         output::list(status.sources),
         output::list(status.destinations),
     ]
 }
 
+pub(crate) fn mode(policy: &weft_model::Policy) -> &'static str {
+    if policy.is_learning() {
+        "learn"
+    } else if policy.audit {
+        "audit"
+    } else if policy.is_dismissal() {
+        "dismiss"
+    } else {
+        "enforce"
+    }
+}
+
 /// Returns the TO cell: the destinations of an egress policy, or else the destination selector.
-fn destination_cell(policy: &weft_model::Policy) -> String {
+pub(crate) fn destination_cell(policy: &weft_model::Policy) -> String {
     if let Some(selector) = policy.destination() {
         return selector.to_string();
     }
@@ -509,18 +511,21 @@ fn destination_cell(policy: &weft_model::Policy) -> String {
     outside.join(",")
 }
 
-/// Lists the ports as they were given, or as ranges if there are many.
-fn ports_cell(policy: &weft_model::Policy) -> String {
+/// Lists the ports as they were given, or as ranges if there are many or three are consecutive.
+/// Returns `None` if the policy matches all ports.
+pub(crate) fn ports_cell(policy: &weft_model::Policy) -> Option<String> {
     const MAX_LISTED: usize = 8;
     let listed = policy.ports.listed();
-    let ranges = if listed.len() > MAX_LISTED { policy.ports.merged() } else { listed };
+    let merged = policy.ports.merged();
+    let has_range = merged.iter().any(|range| range.span().count() > 2);
+    let ranges = if has_range || listed.len() > MAX_LISTED { merged } else { listed };
 
     let mut ports: Vec<_> =
         ranges.into_iter().map(|range| format!("{}/{}", range.span(), range.protocol())).collect();
     if policy.is_lookup() || policy.is_dismissal() {
         ports.push("dns".to_owned());
     }
-    if ports.is_empty() { "-".into() } else { ports.join(",") }
+    (!ports.is_empty()).then(|| ports.join(","))
 }
 
 #[cfg(test)]

@@ -522,8 +522,7 @@ pub(crate) fn print_summary(status: &ServiceStatus, out: &mut Output<'_>) -> any
 }
 
 fn row(status: &ServiceStatus) -> [String; 7] {
-    let is_healthy = |backend: &&BackendStatus| matches!(&*backend.state, "ready" | "standby");
-    let ready = status.backends.iter().filter(is_healthy).count();
+    let ready = status.backends.iter().filter(|backend| backend.can_serve()).count();
     [
         status.name.as_service(),
         status.network.to_string(),
@@ -544,7 +543,7 @@ fn mode(status: &ServiceStatus) -> &'static str {
     }
 }
 
-fn port(port: &ServicePort) -> String {
+pub(crate) fn port(port: &ServicePort) -> String {
     if port.port == port.target {
         format!("{}/{}", port.port, port.protocol)
     } else {
@@ -553,7 +552,7 @@ fn port(port: &ServicePort) -> String {
 }
 
 /// Formats a published port as Docker does: `*:8080->80/tcp`.
-pub(super) fn describe_publication(item: &Publication) -> String {
+pub(crate) fn describe_publication(item: &Publication) -> String {
     let ip = item.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
     let mode = match item.mode {
         PublishMode::Ingress => "",

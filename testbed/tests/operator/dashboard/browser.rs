@@ -49,6 +49,12 @@ impl Browser {
         self.call("Page.navigate", &json!({"url": url})).map(drop)
     }
 
+    /// Runs `script` in every page that is opened from now on, before the page's own scripts.
+    pub(super) fn run_at_each_load(&mut self, script: &str) -> anyhow::Result<()> {
+        self.call("Page.enable", &json!({}))?;
+        self.call("Page.addScriptToEvaluateOnNewDocument", &json!({"source": script})).map(drop)
+    }
+
     /// Opens `url` as a link on the current page would.
     pub(super) fn follow(&mut self, url: &str) -> anyhow::Result<()> {
         self.evaluate(&format!("location.href = {}", json!(url))).map(drop)
@@ -141,7 +147,25 @@ impl Browser {
         })
     }
 
-    fn texts(&mut self, selector: &str) -> anyhow::Result<Vec<String>> {
+    /// Returns the cells below `headings` in each row of the table that has this `title`.
+    pub(super) fn cells(
+        &mut self,
+        title: &str,
+        headings: &[&str],
+    ) -> anyhow::Result<Vec<Vec<String>>> {
+        let all = self.texts(&format!("[aria-label={title}] th"))?;
+        let cells = self.texts(&format!("[aria-label={title}] td"))?;
+
+        let mut columns = Vec::new();
+        for heading in headings {
+            let column = all.iter().position(|text| text == heading);
+            columns.push(column.with_context(|| format!("{title} has no {heading}: {all:?}"))?);
+        }
+        let rows = cells.chunks_exact(all.len());
+        Ok(rows.map(|row| columns.iter().map(|column| row[*column].clone()).collect()).collect())
+    }
+
+    pub(super) fn texts(&mut self, selector: &str) -> anyhow::Result<Vec<String>> {
         let all = format!("[...document.querySelectorAll({})]", json!(selector));
         Ok(serde_json::from_value(self.evaluate(&format!("{all}.map((it) => it.textContent)"))?)?)
     }

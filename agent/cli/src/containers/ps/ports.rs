@@ -45,9 +45,13 @@ impl Ports {
         }
     }
 
-    /// Returns the table cell for `endpoint`.
+    /// Returns the table cell for `endpoint`, which ends with `?` if its host has not responded.
     pub(super) fn of(&self, endpoint: &EndpointStatus) -> String {
-        output::list(self.entries(endpoint))
+        let mut entries = self.entries(endpoint);
+        if self.of_container(endpoint).is_none() {
+            entries.push("?".to_owned());
+        }
+        output::list(entries)
     }
 
     /// Returns the ports that the container publishes itself, or `None` if its host has not responded.
@@ -55,16 +59,10 @@ impl Ports {
         self.of_containers.of(endpoint)
     }
 
-    /// Returns the ports of the container and of its services, and `?` if its host has not responded.
+    /// Returns the known ports of the container and of its services.
     pub(super) fn entries(&self, endpoint: &EndpointStatus) -> Vec<String> {
-        let own = self.of_container(endpoint);
         let mut ports = self.of_services.get(&endpoint.id).cloned().unwrap_or_default();
-        ports.extend(own.unwrap_or_default());
-
-        let mut entries = ranges(ports);
-        if own.is_none() {
-            entries.push("?".to_owned());
-        }
-        entries
+        ports.extend(self.of_container(endpoint).unwrap_or_default());
+        ranges(ports)
     }
 }

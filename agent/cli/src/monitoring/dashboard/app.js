@@ -1,17 +1,10 @@
 // The `weft dashboard` page: a read-only view of the agent's API.
-import { Chip, Table, canServe, duration, groupBy, hue, link, listener, loss, ms, plural, prose, unique } from "./common.js";
+import { Chips, Table, containersOf, duration, hue, link, loss, ms, plural, prose, tint, unique } from "./common.js";
 import { Details, MAP_ROUTES, hasDetails } from "./details.js";
 import { ServiceMap, useTraffic } from "./flows.js";
 import { html, render, useEffect, useRef, useState } from "./preact.js";
-import { tint } from "./projects.js";
 import { searchFor } from "./search.js";
-import { containersOf, useCluster, useFindings } from "./state.js";
-
-/** Returns this host's findings, for as long as those of the others are unavailable. */
-const localFindings = ({ status, nodes }) => ({
-  findings: status.findings.map((finding) => ({ ...finding, nodes: [finding.node], consequences: [] })),
-  unknown_nodes: nodes.filter((node) => !node.this).map((node) => ({ node: node.name, reason: "this host has not read them yet" })),
-});
+import { useCluster } from "./state.js";
 
 const nodeClass = (state) => ({ alive: "good", drained: "warn", left: "soft" })[state] ?? "bad";
 
@@ -37,7 +30,7 @@ function size(bytes) {
 
 /** Renders the number of ready backends out of the total. */
 function health(service) {
-  const ready = service.backends.filter(canServe).length;
+  const ready = service.backends.filter((backend) => backend.can_serve).length;
   const all = service.backends.length;
   if (!all) return html`<span class="bad">no backends</span>`;
   return html`<span class=${ready === all ? "good" : ready ? "warn" : "bad"}>${ready} of ${all} ready</span>`;
@@ -76,7 +69,7 @@ function Findings({ findings, unknown_nodes: unknown }) {
   </section>`;
 }
 
-function Notes({ notes = [] }) {
+function Notes({ notes }) {
   return notes.length > 0 && html`<section aria-label="Notes">
     <ul class="findings">
       ${notes.map((note) => html`<li class="note">
@@ -99,12 +92,11 @@ function Filter({ kind, names, style, value, setValue }) {
 /** Returns the objects that the filters and the search leave on the overview. */
 function select(state, { network, project, search }) {
   const isOnNetwork = (object) => !network || object.network === network;
-  const endpoints = [...state.endpoints, ...state.unattached]
-    .filter((endpoint) => isOnNetwork(endpoint) && (!project || endpoint.project === project) && search.container(endpoint, state.rows.get(endpoint.id)));
-  const byNode = groupBy(containersOf(endpoints), (endpoint) => endpoint.node_id);
+  const endpoints = state.endpoints.filter((endpoint) => isOnNetwork(endpoint) && (!project || endpoint.project === project) && search.container(endpoint));
+  const byNode = Map.groupBy(endpoints, (endpoint) => endpoint.node_id);
   return {
     hosts: state.nodes.map((node) => ({ node, own: byNode.get(node.id) ?? [] })).filter(({ node, own }) => own.length || search.host(node)),
-    members: state.members.filter((member) => search.host(member) && state.nodes.every((node) => node.id !== member.id)),
+    members: state.members.filter(search.host),
     services: state.services.filter((service) => isOnNetwork(service) && (!project || service.projects.includes(project)) && search.service(service)),
     networks: state.networks.filter(search.network),
   };
@@ -113,20 +105,19 @@ function select(state, { network, project, search }) {
 function Overview({ state, ...filters }) {
   const shown = select(state, filters);
   if (Object.values(shown).every((objects) => !objects.length)) return html`<p class="soft" role="status">Nothing matches “${filters.search.text}”.</p>`;
-  return html`<${Hosts} state=${state} ...${shown} /><${Services} state=${state} ...${shown} /><${Networks} ...${shown} />`;
+  return html`<${Hosts} ...${shown} /><${Services} state=${state} ...${shown} /><${Networks} ...${shown} />`;
 }
 
-function Hosts({ state, hosts, members }) {
+function Hosts({ hosts, members }) {
   if (!hosts.length && !members.length) return null;
   return html`<section aria-label="Hosts">
     <h2>Hosts</h2>
     <div class="hosts">
       ${hosts.map(({ node, own }) => html`<article class=${`host ${node.state}`}>
         <h3><a href=${link("host", node.id)}>${node.name}</a><small class=${nodeClass(node.shown)}>${node.shown}</small></h3>
-        <p class="soft">${node.address.replace(/:\d+$/, "")}${node.this ? ", this host" : node.rtt_ms ? `, RTT ${ms(node.rtt_ms)}${loss(node.vxlan?.loss_percent, node.encrypted_loss_percent)}` : ""}</p>
+        <p class="soft">${node.address.replace(/:\d+$/, "")}${node.this ? ", this host" : node.rtt_ms ? `, RTT ${ms(node.rtt_ms)}${node.relayed ? " via relay" : ""}${loss(node.loss_percent)}` : ""}</p>
         ${node.vxlan?.state.startsWith("not") && html`<p class="bad">VXLAN ${node.vxlan.state}</p>`}
-        <ul class="chips">${own.slice(0, 60).map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}
-          ${own.length > 60 && html`<li class="soft">and ${own.length - 60} more</li>`}</ul>
+        <${Chips} endpoints=${own} limit=${60} />
       </article>`)}
       ${members.map((member) => html`<article class="host">
         <h3>${member.name}<small class="bad">${member.state}</small></h3>
@@ -137,15 +128,15 @@ function Hosts({ state, hosts, members }) {
 
 function Services({ state, services }) {
   const hasProjects = state.projects.length > 0;
-  const headings = ["Name", hasProjects && "Project", "Network", "VIP", "Published ports", "Backends", ">Local traffic"].filter(Boolean);
+  const headings = ["Name", hasProjects && "Project", "Network", "VIP", "Published ports", "Backends", ">Traffic"].filter(Boolean);
   return html`<${Table} title="Services" kind="cards" headings=${headings} rows=${services} row=${(service) => html`<tr>
     <td class="name"><a href=${link("service", `${service.network}/${service.name}`)}>${service.name}</a></td>
     ${hasProjects && html`<td class="list">${service.projects.join(", ") || null}</td>`}
     <td class="network">${service.network}</td>
     <td class=${service.vips.length ? "list" : "none"}>${service.vips.join(", ") || "none"}</td>
-    <td class="list">${service.published.map(listener).join(", ") || null}</td>
+    <td class="list">${service.published.map(({ text }) => text).join(", ") || null}</td>
     <td class="health">${health(service)}</td>
-    <td class="number">${size(state.rate(`${service.network}/${service.name}`)) || null}</td>
+    <td class="number">${size(service.rate) || null}</td>
   </tr>`} />`;
 }
 
@@ -160,18 +151,15 @@ function Networks({ networks }) {
     </tr>`} />`;
 }
 
-function Summary({ findings, unknown_nodes: unknown }) {
-  const ungrouped = findings.flatMap((finding) => [finding, ...finding.consequences]);
-  const count = (severity) => ungrouped.filter((finding) => finding.severity === severity).length;
-  const [errors, warnings] = [count("error"), count("warning")];
-  if (!findings.length && unknown.length) return html`<strong class="warn">No findings, but ${plural(unknown.length, "host")} did not report</strong>`;
-  if (!findings.length) return html`<strong class="good">No problems found</strong>`;
-  const parts = [errors && plural(errors, "error"), warnings && plural(warnings, "warning")].filter(Boolean);
-  return html`<strong class=${errors ? "bad" : "warn"}>${parts.join(", ")}</strong>`;
+function Summary({ hosts }) {
+  if (!hosts) return html`<span class="soft">Checking the hosts…</span>`;
+  const findings = hosts.findings.flatMap((finding) => [finding, ...finding.consequences]);
+  const hasError = findings.some(({ severity }) => severity === "error");
+  return html`<strong class=${hasError ? "bad" : findings.length || hosts.unknown_nodes.length ? "warn" : "good"}>${hosts.headline}</strong>`;
 }
 
 function App() {
-  const { state, fault, age } = useCluster();
+  const { state, hosts, fault, age } = useCluster();
   const [at, setAt] = useState(route());
   const [search, setSearch] = useState("");
   const [network, setNetwork] = useState();
@@ -179,7 +167,6 @@ function App() {
   const opener = useRef();
   const isMap = MAP_ROUTES.includes(at.kind);
   const traffic = useTraffic(state, isMap);
-  const clusterFindings = useFindings(state?.nodes.length);
   useEffect(() => {
     const moved = () => {
       if (!document.activeElement.closest("aside")) opener.current = document.activeElement;
@@ -189,14 +176,14 @@ function App() {
     return () => removeEventListener("hashchange", moved);
   }, []);
 
-  if (!state) return html`<main><p role="status">${fault ? prose(fault) : "Loading…"}</p></main>`;
+  if (!state) return html`<main><p role="status">${fault ? prose(`Cannot read the cluster: ${fault}`) : "Loading…"}</p></main>`;
   const open = hasDetails(at);
-  const containers = containersOf([...state.endpoints, ...state.unattached]);
+  const containers = containersOf(state.endpoints);
   const { status } = state;
   const hasNetworks = state.networks.length > 1 || network;
   const hasProjects = state.projects.length + state.endpoints.some((endpoint) => !endpoint.project) > 1 || project;
   const filters = { network, project, search: searchFor(search) };
-  const findings = clusterFindings ?? localFindings(state);
+  const staleness = age >= 0 ? `This data is ${duration(age)} old` : "Cannot check the hosts";
   return html`
     <header>
       <h1><a href="#/">weft</a></h1>
@@ -204,14 +191,13 @@ function App() {
         <a href="#/" aria-current=${isMap ? undefined : "page"}>Overview</a>
         <a href="#/map" aria-current=${isMap ? "page" : undefined}>Service map</a>
       </nav>
-      <span role="status">${fault ? html`<strong class="bad">This data is ${duration(age)} old. ${prose(fault)}</strong>` : html`<${Summary} ...${findings} />`}</span>
+      <span role="status">${fault ? html`<strong class="bad">${staleness}: ${prose(fault)}</strong>` : html`<${Summary} hosts=${hosts} />`}</span>
       <span class="soft">${plural(state.nodes.length, "host")}, ${plural(containers.length, "container")}, as seen by ${status.node.name}</span>
       <input type="search" placeholder="Search by name, address, port or label" aria-label="Search" value=${search} onInput=${(event) => setSearch(event.target.value)} />
     </header>
     <main class=${`${open ? "split" : ""} ${fault ? "stale" : ""}`}>
       <div>
-        <${Findings} ...${findings} />
-        <${Notes} ...${findings} />
+        ${hosts && html`<${Findings} ...${hosts} /><${Notes} ...${hosts} />`}
         ${(hasNetworks || hasProjects) && html`<section class="scopes" aria-label="Filters">
           ${hasNetworks && html`<${Filter} kind="network" names=${state.networks.filter((each) => each.endpoints.length).map(({ name }) => name)}
             style=${(name) => `--hue:${hue(name)}`} value=${network} setValue=${setNetwork} />`}

@@ -2,41 +2,26 @@
 import { html, useState } from "./preact.js";
 
 const PAGE_ROWS = 50;
-
-export async function get(path) {
-  const response = await fetch(path);
-  if (!response.ok) throw new Error(response.status === 401 ? "expired" : (await response.json()).error);
-  return response.json();
-}
+/** The hues of projects. These avoid the red, amber and green of the verdicts. */
+const HUES = [215, 280, 178, 320, 248, 196];
+const hues = new Map();
 
 export const link = (kind, id) => `#/${kind}/${id.split("/").map(encodeURIComponent).join("/")}`;
 export const hue = (text) => [...text].reduce((sum, c) => (sum * 31 + c.codePointAt(0)) % 360, 7);
 export const plural = (n, one, many = one + "s") => `${n} ${n === 1 ? one : many}`;
-export const span = (first, { count }) => (count > 1 ? `${first}-${first + count - 1}` : first);
-/** Formats a service's published ports on the host, behind their address if they have one. */
-export const listener = (port) => `${port.host_ip?.replace(/.*:.*/, "[$&]").concat(":") ?? ""}${span(port.port, port)}/${port.protocol}`;
-export const canServe = (backend) => backend.state === "ready" || backend.state === "standby";
 export const unique = (values) => [...new Set(values)];
 export const sum = (values) => values.reduce((total, value) => total + value, 0);
 /** Compares texts, and the numbers in them by value. */
 export const compare = new Intl.Collator("en", { numeric: true }).compare;
 
-/** Returns the lists of `items` that have the same key, in a map by key. */
-export function groupBy(items, key) {
-  const groups = new Map();
-  for (const item of items) {
-    const id = key(item);
-    if (!groups.get(id)?.push(item)) groups.set(id, [item]);
-  }
-  return groups;
+/** Returns the CSS that colours a project. Projects take the hues in turn, because a hash gives similar ones. */
+export function tint(project) {
+  if (!hues.has(project)) hues.set(project, HUES[hues.size % HUES.length]);
+  return `--hue:${hues.get(project)}`;
 }
 
 export const ms = (value) => (value === undefined || value === null ? "" : `${value.toFixed(1)} ms`);
-/** Returns a clause with the highest of the loss percentages, which is empty without loss. */
-export const loss = (...percentages) => {
-  const highest = Math.max(...percentages.map((percent) => percent ?? 0));
-  return highest ? `, ${highest}% loss` : "";
-};
+export const loss = (percent) => (percent ? `, ${percent}% loss` : "");
 
 /** Formats a number of seconds in its largest unit. */
 export function duration(seconds) {
@@ -63,18 +48,29 @@ export function Table({ title, headings, rows, row, kind }) {
   </p>`}</section>`;
 }
 
-/** A link to a container, with its backend state unless it is ready. */
-export function Chip({ state, endpoint, hasHost }) {
-  const backend = state.backendsOf(endpoint).find((backend) => backend.state !== "ready");
-  const fault = endpoint.reachable ? (backend?.state ?? "ready") : "hidden";
-  return html`<li><a class=${`chip ${fault}`} style=${`--hue:${hue(endpoint.network)}`} href=${link("container", endpoint.id)}
-    title=${[endpoint.network, ...endpoint.addresses, backend?.reason].filter(Boolean).join(", ")}>
-    ${endpoint.name}${hasHost && html` <small>${endpoint.node}</small>`}${endpoint.pid && html` <small>${endpoint.network}</small>`}${fault !== "ready" && html` <small class="bad">${fault}</small>`}
+/** Returns the `endpoints` of each container, which has one on each of its networks. */
+export const containersOf = (endpoints) => [...Map.groupBy(endpoints, ({ container }) => container).values()];
+
+/** A link to the container that has these `endpoints`. Shows its state unless it is up, or else as a backend unless it is ready. */
+function Chip({ endpoints, hasHost }) {
+  const [{ container, name, node, network, pid }] = endpoints;
+  const backend = endpoints.flatMap(({ backends }) => backends).find(({ state }) => state !== "ready");
+  const mark = endpoints.find(({ state }) => state !== "up")?.state ?? backend?.state;
+  return html`<li><a class=${`chip ${mark ?? ""}`} style=${`--hue:${hue(network)}`} href=${link("container", container)}
+    title=${[...endpoints.flatMap(({ network, addresses }) => [network, ...addresses]), backend?.reason].filter(Boolean).join(", ")}>
+    ${name}${hasHost && html` <small>${node}</small>`}${pid && html` <small>${network}</small>`}${mark && html` <small class="bad">${mark}</small>`}
   </a></li>`;
 }
 
+/** Links to the first `limit` containers that have `endpoints`. */
+export function Chips({ endpoints, hasHost, limit = Infinity }) {
+  const containers = containersOf(endpoints);
+  return html`<ul class="chips">${containers.slice(0, limit).map((own) => html`<${Chip} endpoints=${own} hasHost=${hasHost} />`)}
+    ${containers.length > limit && html`<li class="soft">and ${containers.length - limit} more</li>`}</ul>`;
+}
+
 /** Links to the services that `endpoints` back. */
-export const serviceLinks = (state, endpoints) => unique(endpoints.flatMap(state.backendsOf).map(({ service }) => service))
+export const serviceLinks = (endpoints) => unique(endpoints.flatMap(({ backends }) => backends).map(({ service }) => service))
   .map(({ network, name }) => html`<div><a href=${link("service", `${network}/${name}`)}>${name}</a></div>`);
 
 /** A list of name-value rows. Omits rows without a value. */

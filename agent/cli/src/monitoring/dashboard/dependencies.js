@@ -1,6 +1,5 @@
 // Turns the agent's flows, which are between addresses, into dependencies between services.
-import { canServe, compare, groupBy, listener, span, sum, unique } from "./common.js";
-import { COMPOSE_PROJECT, parseSelector, qualify, unqualify } from "./projects.js";
+import { compare, sum, unique } from "./common.js";
 
 /** The verdicts of flows, most severe first. */
 export const VERDICTS = ["denied", "audited", "allowed"];
@@ -8,13 +7,6 @@ export const VERDICTS = ["denied", "audited", "allowed"];
 export const LOOKUP = "DNS";
 
 export const severity = ({ verdict }) => [...VERDICTS, "published"].indexOf(verdict);
-
-/** Formats a selector as `weft policy ls` does, without its percent-encoding. */
-export function selectorText({ name, labels = {} } = {}) {
-  const project = name && labels[COMPOSE_PROJECT];
-  const others = Object.entries(labels).filter(([key]) => !project || key !== COMPOSE_PROJECT);
-  return [project ? `${name}.${project}` : name, ...others.map(([key, value]) => `${key}=${value}`)].filter(Boolean).join(",");
-}
 
 /**
  * Returns the nodes that have containers, the dependencies between nodes and the published ports.
@@ -24,26 +16,24 @@ export function selectorText({ name, labels = {} } = {}) {
  */
 export function graphOf({ flows = [], refused_names: refused = [] }, state) {
   const nodes = new Map();
-  const node = (network, kind, name, project) => {
-    const label = qualify(name, project);
+  const node = (network, kind, label, { project, service } = {}) => {
     const id = `${network}/${kind}/${label}`;
-    if (!nodes.has(id)) nodes.set(id, { id, network, kind, label, project, endpoints: [], unready: 0 });
+    if (!nodes.has(id)) nodes.set(id, { id, network, kind, label, project, service, endpoints: [], unready: 0, down: 0 });
     return nodes.get(id);
   };
-  const running = placeEndpoints([...flows, ...refused], state, node);
+  const running = placeEndpoints(state, node);
   const endOf = (flow, side) => {
-    const { kind, name, service, endpoint, address } = flow[side];
-    const selector = flow[`${side}_selector`];
-    if (selector) return node(flow.network, "service", ...parseSelector(selector));
-    if (kind === "container") return running.get(endpoint) ?? node(flow.network, "service", service ?? name ?? address);
+    const end = flow[side];
+    if (end.kind === "container") return running.get(end.endpoint) ?? node(flow.network, "service", end.qualified_name ?? end.name ?? end.address, end);
     if (side === "destination" && flow.domain) return node(flow.network, "domain", flow.domain);
-    return node(flow.network, kind === "external" ? "address" : "unknown", address);
+    return node(flow.network, end.kind === "external" ? "address" : "unknown", end.address);
   };
   const read = (flow, to, port) => ({
     ...flow,
     from: endOf(flow, "source"),
     to,
     port,
+    number: flow.port,
     // A flow whose containers are unknown has only the verdict that its host recorded.
     isCurrent: Boolean(flow.current_verdict),
     recorded: flow.verdict,
@@ -58,29 +48,21 @@ export function graphOf({ flows = [], refused_names: refused = [] }, state) {
   const lookups = refused
     .map((query) => read(query, node(query.network, "domain", query.domain), LOOKUP))
     .filter((query) => query.verdict === "denied" || !connected.has(pair(query)));
-  const dependencies = [...groupBy([...connections, ...lookups], (flow) => `${pair(flow)} ${flow.port}`)].map(dependency);
+  const dependencies = [...Map.groupBy([...connections, ...lookups], (flow) => `${pair(flow)} ${flow.port}`)].map(dependency);
   dependencies.sort((a, b) => severity(a) - severity(b) || compare(a.id, b.id));
   return { dependencies, published: publishedPorts(state, running, nodes, node), nodes };
 }
 
 /** Adds each endpoint to the node of its service. Returns the nodes by endpoint ID. */
-function placeEndpoints(flows, { endpoints, backendsOf }, node) {
-  const selectors = new Map();
-  for (const flow of flows) {
-    for (const side of ["source", "destination"]) if (flow[`${side}_selector`]) selectors.set(flow[side].endpoint, flow[`${side}_selector`]);
-  }
-  const nameOf = (endpoint) => [endpoint.service ?? unqualify(backendsOf(endpoint)[0]?.service.name ?? endpoint.name)[0], endpoint.project];
+function placeEndpoints({ endpoints, nodes: hosts }, node) {
+  const lostHosts = new Set(hosts.filter(({ state }) => state !== "alive").map(({ id }) => id));
   const placed = new Map();
-  for (const replicas of groupBy(endpoints, (endpoint) => `${endpoint.network}/${qualify(...nameOf(endpoint))}`).values()) {
-    // Only flows carry the agent's selector, so a replica without flows takes that of another.
-    const shared = replicas.map(({ id }) => selectors.get(id)).find(Boolean);
-    for (const endpoint of replicas) {
-      const selector = selectors.get(endpoint.id) ?? shared;
-      const own = node(endpoint.network, "service", ...(selector ? parseSelector(selector) : nameOf(endpoint)));
-      own.endpoints.push(endpoint);
-      if (!endpoint.reachable || !backendsOf(endpoint).every(canServe)) own.unready++;
-      placed.set(endpoint.id, own);
-    }
+  for (const endpoint of endpoints.filter(({ id }) => id)) {
+    const own = node(endpoint.network, "service", endpoint.qualified_name ?? endpoint.name, endpoint);
+    own.endpoints.push(endpoint);
+    if (endpoint.state !== "up" || endpoint.backends.some((backend) => !backend.can_serve)) own.unready++;
+    if (!endpoint.reachable && lostHosts.has(endpoint.node_id)) own.down++;
+    placed.set(endpoint.id, own);
   }
   return placed;
 }
@@ -100,24 +82,25 @@ function dependency([id, flows]) {
   };
 }
 
-const isLoopback = (address = "") => address.startsWith("127.") || address === "::1";
+/** Formats published ports on the host, behind their address if they have one. */
+const listener = ({ host_ip, port, count, protocol }) => `${host_ip?.replace(/.*:.*/, "[$&]").concat(":") ?? ""}${port}${count > 1 ? `-${port + count - 1}` : ""}/${protocol}`;
+const isPublic = ({ host_ip: address }) => !address?.startsWith("127.") && address !== "::1";
 
 /** Returns the ports that outside clients can reach, in the form of dependencies. Hosts record no flows for those clients. */
-function publishedPorts({ services, endpoints, rows }, running, nodes, node) {
-  const published = (to, port, target, clients) => {
-    const from = node(to.network, "ingress", "Outside clients");
-    return { from, to, port, target, clients, network: to.network, verdict: "published", policies: [], flows: [], count: 0 };
-  };
-  const ofServices = services.flatMap(({ network, name, backends, published: all }) => {
-    const ports = all.filter((port) => !isLoopback(port.host_ip));
+function publishedPorts({ services, endpoints }, running, nodes, node) {
+  const ofServices = services.flatMap(({ network, name, projects, backends, published }) => {
+    const ports = published.filter(isPublic);
     if (!ports.length) return [];
     const targets = unique(backends.map(({ id }) => running.get(id)).filter(Boolean));
-    const exited = () => [...nodes.values()].find(({ id }) => `${id}.`.startsWith(`${network}/service/${name}.`));
-    if (!targets.length) targets.push(exited() ?? node(network, "service", ...unqualify(name)));
-    return targets.flatMap((to) => ports.map((port) => published(to, listener(port), span(port.target, port), port.allow_from ?? [])));
+    const exited = () => [...nodes.values()].find((other) => other.network === network && other.service === name);
+    if (!targets.length) targets.push(exited() ?? node(network, "service", name, { project: projects[0] }));
+    return targets.flatMap((to) => ports.map((port) => ({ ...port, to })));
   });
-  const ofContainers = endpoints.flatMap(({ id }) => (rows.get(id)?.own_ports ?? [])
-    .filter((run) => !run.is_loopback)
-    .map((run) => published(running.get(id), `${run.host}/${run.protocol}`, run.container, [])));
-  return [...groupBy([...ofServices, ...ofContainers], ({ to, port }) => `${to.id} ${port}`).values()].map(([first]) => first);
+  const ofContainers = endpoints.flatMap(({ id, ports }) => (ports?.own ?? []).filter(isPublic).map((port) => ({ ...port, to: running.get(id) })));
+
+  return [...Map.groupBy([...ofServices, ...ofContainers], (port) => `${port.to.id} ${listener(port)}`).values()].map((publications) => {
+    const [{ to }] = publications;
+    const from = node(to.network, "ingress", "Outside clients");
+    return { from, to, port: listener(publications[0]), publications, network: to.network, verdict: "published", policies: [], flows: [], count: 0 };
+  });
 }

@@ -1,9 +1,9 @@
 // The side panel, with the details of the selected object.
-import { Chip, Facts, Table, canServe, get, link, listener, loss, ms, prose, serviceLinks, span } from "./common.js";
+import { Chips, Facts, Table, containersOf, link, loss, ms, prose, serviceLinks, unique } from "./common.js";
 import { FlowDetails } from "./flows.js";
 import { PolicyDetails, policyId } from "./policies.js";
-import { html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
-import { containersOf } from "./state.js";
+import { html, useLayoutEffect, useRef } from "./preact.js";
+import { POLL_INTERVAL_MS, get, usePoll } from "./state.js";
 
 /** The routes that show the service map. All others show the overview. */
 export const MAP_ROUTES = ["map", "flows", "policy"];
@@ -18,69 +18,72 @@ function path(state, node) {
   return [`agent ${node.state}, ${ms(node.rtt_ms)}`, plain, encrypted].filter(Boolean).map((line) => html`<div>${line}</div>`);
 }
 
-/** The DNS answer that containers on `network` receive for `name`. It is read again with each `state`. */
-function Answers({ state, name, network }) {
-  const [answer, setAnswer] = useState();
-  const query = `name=${encodeURIComponent(name)}&network=${encodeURIComponent(network)}`;
-  useEffect(() => {
-    let isCurrent = true;
-    get(`/v1/resolve?${query}`)
-      .then(({ answers }) => answers.map(({ address }) => address).join(", ") || "none", (error) => error.message)
-      .then((text) => isCurrent && setAnswer({ query, text }));
-    return () => (isCurrent = false);
-  }, [query, state.at]);
-  return html`<span>${answer?.query === query ? prose(answer.text) : "…"}</span>`;
+/** The DNS answer that containers on `network` receive for `name`. */
+function Answers({ name, network }) {
+  const read = () => get(`/v1/resolve?${new URLSearchParams({ name, network })}`)
+    .then(({ answers }) => answers.map(({ address }) => address).join(", "), (error) => (error.status === 404 ? "none" : Promise.reject(error)));
+  const { value, fault } = usePoll(read, POLL_INTERVAL_MS);
+  return value ?? prose(fault ?? "…");
 }
 
-/** The ports that `weft ps` shows for a container. */
-function portsOf(row) {
-  if (!row) return "…";
-  return row.ports.map((text) => (text === "?" ? "its own are unknown, because its host does not respond" : text)).join(", ") || "none";
+/** The ports that `weft ps` shows for a container's `endpoints`. Each port leads to only one of them. */
+function portsOf(endpoints) {
+  if (endpoints.some(({ ports }) => !ports)) return "…";
+  const texts = unique(endpoints.flatMap(({ ports }) => ports.texts));
+  if (endpoints.some(({ ports }) => !ports.own)) texts.push("its own are unknown, because its host does not respond");
+  return texts.join(", ") || "none";
 }
 
-function ContainerDetails({ state, selected: endpoint }) {
-  const node = state.nodes.find((node) => node.id === endpoint.node_id);
-  if (endpoint.pid) return html`<${Facts} rows=${[["State", "up"], ["Network", endpoint.network], ["Host", endpoint.node], ["Process", String(endpoint.pid)]]} />`;
+function ContainerDetails({ state, selected: { endpoints } }) {
+  const [first] = endpoints;
+  if (first.pid) return html`<${Facts} rows=${[["State", first.state], ["Network", first.network], ["Host", first.node], ["Process", String(first.pid)]]} />`;
 
-  const row = state.rows.get(endpoint.id);
-  const others = state.endpoints.filter((other) => other !== endpoint && other.node_id === endpoint.node_id && other.name === endpoint.name);
-  const backend = state.backendsOf(endpoint).find((backend) => backend.state !== "ready");
+  const node = state.nodes.find((node) => node.id === first.node_id);
+  const labels = unique(endpoints.flatMap(({ labels = {} }) => Object.entries(labels).map(([key, value]) => `${key}=${value}`)));
   return html`<${Facts} rows=${[
-    ["State", row?.state ?? "…"],
-    ["As a backend", backend && [backend.state, backend.reason].filter(Boolean).join(": ")],
-    ["Network", html`<a href=${link("network", endpoint.network_id)}>${endpoint.network}</a>`],
-    ["Also on", others.map((other) => html`<div><a href=${link("container", other.id)}>${other.network}</a></div>`)],
-    ["Host", html`<a href=${link("host", endpoint.node_id)}>${endpoint.node}</a>`],
-    ["Addresses", endpoint.addresses.join(", ")],
-    ["MAC", endpoint.mac],
-    ["Aliases", endpoint.aliases.join(", ")],
-    ["Project", endpoint.project],
-    ["Service", serviceLinks(state, [endpoint])],
-    ["Ports", portsOf(row)],
-    ["DNS answer", html`<${Answers} state=${state} name=${endpoint.name} network=${endpoint.network} />`],
+    ["Host", html`<a href=${link("host", first.node_id)}>${first.node}</a>`],
+    ["Project", first.project],
+    ["Ports", portsOf(endpoints)],
     ["Path", node && path(state, node)],
-    ["Labels", Object.entries(endpoint.labels ?? {}).map(([key, value]) => html`<div><code>${key}=${value}</code></div>`)],
-  ]} />`;
+  ]} />
+  ${endpoints.map((endpoint) => html`<${EndpointDetails} key=${`${endpoint.container}/${endpoint.network}`} endpoint=${endpoint} />`)}
+  <${Facts} rows=${[["Labels", labels.map((label) => html`<div><code>${label}</code></div>`)]]} />`;
 }
 
-function ServiceDetails({ state, selected: service }) {
+function EndpointDetails({ endpoint }) {
+  const backend = endpoint.backends.find((backend) => backend.state !== "ready");
+  return html`<section aria-label=${`On ${endpoint.network}`}>
+    <h2>On <a href=${link("network", endpoint.network_id)}>${endpoint.network}</a></h2>
+    <${Facts} rows=${[
+      ["State", endpoint.state],
+      ["As a backend", backend && [backend.state, backend.reason].filter(Boolean).join(": ")],
+      ["Addresses", endpoint.addresses.join(", ")],
+      ["MAC", endpoint.mac],
+      ["Aliases", endpoint.aliases.join(", ")],
+      ["Service", serviceLinks([endpoint])],
+      ["DNS answer", html`<${Answers} name=${endpoint.name} network=${endpoint.network} />`],
+    ]} />
+  </section>`;
+}
+
+function ServiceDetails({ selected: service }) {
   return html`<${Facts} rows=${[
     ["Network", html`<a href=${link("network", service.network_id)}>${service.network}</a>`],
     [service.projects.length > 1 ? "Projects" : "Project", service.projects.join(", ")],
-    ["DNS answer", html`<${Answers} state=${state} name=${service.name} network=${service.network} />`],
-    ["Ports", service.ports.map((port) => `${port.port} to ${port.target}/${port.protocol}`).join(", ")],
-    ["Published ports", service.published.map((port) => html`<div>${listener(port)} to ${span(port.target, port)}: ${port.here}</div>`)],
+    ["DNS answer", html`<${Answers} name=${service.name} network=${service.network} />`],
+    ["Ports", service.ports.map(({ text }) => text).join(", ")],
+    ["Published ports", service.published.map(({ text, here }) => html`<div>${text} <small>(on this host: ${prose(here)})</small></div>`)],
   ]} />
   <${Table} title="Backends" kind="wrapped" headings=${["Name", "Host", "State"]}
     rows=${service.backends} row=${(backend) => html`<tr>
-      <td><a href=${link("container", backend.id)}>${backend.name}</a></td>
+      <td><a href=${link("container", `${backend.node_id}/${backend.name}`)}>${backend.name}</a></td>
       <td>${backend.node}</td>
-      <td class=${canServe(backend) ? "good" : "bad"}>${backend.state}${backend.reason ? `: ${backend.reason}` : ""}</td>
+      <td class=${backend.can_serve ? "good" : "bad"}>${backend.state}${backend.reason ? `: ${backend.reason}` : ""}</td>
     </tr>`} />`;
 }
 
 function HostDetails({ state, selected: node }) {
-  const containers = containersOf([...state.endpoints, ...state.unattached].filter((endpoint) => endpoint.node_id === node.id));
+  const endpoints = state.endpoints.filter((endpoint) => endpoint.node_id === node.id);
   return html`<${Facts} rows=${[
     ["State", node.shown],
     ["Address", node.address],
@@ -88,9 +91,9 @@ function HostDetails({ state, selected: node }) {
     ["Path", path(state, node)],
     ["Underlay MTU", `${node.underlay_mtu} bytes`],
     ["Version", node.version],
-    ["Containers", String(containers.length)],
+    ["Containers", String(containersOf(endpoints).length)],
   ]} />
-  <ul class="chips">${containers.map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}</ul>`;
+  <${Chips} endpoints=${endpoints} />`;
 }
 
 function NetworkDetails({ state, selected: network }) {
@@ -103,7 +106,7 @@ function NetworkDetails({ state, selected: network }) {
     ["Internal", network.internal ? "yes" : "no"],
     ["Free addresses on this host", network.addresses.map((space) => html`<div>${space.free} of ${space.owned} ${space.family}</div>`)],
   ]} />
-  <ul class="chips">${network.endpoints.map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}</ul>`;
+  <${Chips} endpoints=${state.endpoints.filter((endpoint) => endpoint.network_id === network.id)} />`;
 }
 
 const DETAILS = { container: ContainerDetails, service: ServiceDetails, host: HostDetails, network: NetworkDetails, flows: FlowDetails, policy: PolicyDetails };
@@ -113,7 +116,10 @@ export const hasDetails = ({ kind, id }) => Object.hasOwn(DETAILS, kind) && Bool
 /** Returns the object that a route selects, unless it has gone. */
 function find(state, traffic, { kind, id }) {
   switch (kind) {
-    case "container": return [...state.endpoints, ...state.unattached].find((endpoint) => endpoint.id === id);
+    case "container": {
+      const endpoints = state.endpoints.filter(({ container }) => container === id);
+      return endpoints.length ? { endpoints } : undefined;
+    }
     case "service": return state.services.find((service) => `${service.network}/${service.name}` === id);
     case "host": return state.nodes.find((node) => node.id === id);
     case "network": return state.networks.find((network) => (network.id ?? network.name) === id);
@@ -150,11 +156,12 @@ export function Details({ state, traffic, at, home, opener }) {
   const last = useRef();
   if (selected) last.current = { id: at.id, selected };
   const [name, kind] = title(at, last.current?.id === at.id ? last.current.selected : undefined);
-  const isLoading = MAP_ROUTES.includes(at.kind) ? !traffic : at.kind === "container" && !state.isListed;
+  const isLoading = MAP_ROUTES.includes(at.kind) && !traffic;
+  const absence = kind === "container" ? "has stopped, or has left its networks" : "no longer exists";
   return html`<aside aria-label="Details" tabindex="-1" ref=${panel}>
     <h2><span>${name} <small>${kind}</small></span><a href=${home}>Close</a></h2>
     ${selected
-      ? html`<${Kind} state=${state} traffic=${traffic} selected=${selected} />`
-      : html`<p class="soft">${isLoading ? "Loading…" : `This ${kind} no longer exists.`}</p>`}
+      ? html`<${Kind} key=${at.id} state=${state} traffic=${traffic} selected=${selected} />`
+      : html`<p class="soft">${isLoading ? "Loading…" : `This ${kind} ${absence}.`}</p>`}
   </aside>`;
 }

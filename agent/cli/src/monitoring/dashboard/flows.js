@@ -1,33 +1,25 @@
 // The service map's view: the verdict filter, a map for each network, the flows and the policies.
-import { Chip, Facts, Table, compare, duration, get, groupBy, hue, link, plural, prose, serviceLinks, sum, unique } from "./common.js";
+import { Chips, Facts, Table, compare, duration, hue, link, plural, prose, serviceLinks, sum, tint, unique } from "./common.js";
 import { LOOKUP, VERDICTS, graphOf, severity } from "./dependencies.js";
-import { Drawing, isDrawn } from "./map.js";
+import { Drawing, isDrawn, stateOf } from "./map.js";
 import { Policies, PolicyLink, policyId } from "./policies.js";
-import { html, useEffect, useMemo, useState } from "./preact.js";
-import { projectOf, tint } from "./projects.js";
+import { html, useMemo, useState } from "./preact.js";
+import { get, usePoll } from "./state.js";
 
 /** Longer than the page's interval, because each request reads from every host. */
 const POLL_INTERVAL_MS = 5000;
+const PERIOD_SECONDS = 3600;
 const MAX_CHIPS = 30;
 
 /** Polls the flows and policies while `isShown`. After a failure, it returns the last ones with an `error`. */
 export function useTraffic(state, isShown) {
-  const [polled, setPolled] = useState();
-  useEffect(() => {
-    let timer, isStopped;
-    const refresh = async () => {
-      try {
-        const [report, policies] = await Promise.all([get("/v1/flows"), get("/v1/policies")]);
-        setPolled({ report, policies });
-      } catch (error) {
-        setPolled((last) => ({ report: {}, policies: [], ...last, error: error.message }));
-      }
-      if (!isStopped) timer = setTimeout(refresh, POLL_INTERVAL_MS);
-    };
-    if (isShown) refresh();
-    return () => ((isStopped = true), clearTimeout(timer));
-  }, [isShown]);
-  return useMemo(() => (isShown && polled && state ? { ...polled, ...graphOf(polled.report, state) } : undefined), [isShown, polled, state]);
+  const read = () => Promise.all([get(`/v1/flows?since=${PERIOD_SECONDS}`), get("/policies.json")]);
+  const { value, fault: error } = usePoll(read, isShown ? POLL_INTERVAL_MS : undefined);
+  return useMemo(() => {
+    if (!isShown || !state || !(value || error)) return undefined;
+    const [report, policies] = value ?? [{}, []];
+    return { report, policies, error, ...graphOf(report, state) };
+  }, [isShown, value, error, state]);
 }
 
 const Verdict = ({ verdict }) => html`<span class=${`badge ${verdict}`}>${verdict}</span>`;
@@ -46,18 +38,26 @@ function VerdictFilter({ dependencies, verdict, setVerdict }) {
   </div>`;
 }
 
+/** A link to a service that has no box, with its state unless all of its containers are ready. */
+function ServiceChip({ node }) {
+  const [state, style] = stateOf(node);
+  return html`<li><a class="chip" style=${node.project && tint(node.project)} href=${link("flows", node.id)}>
+    ${node.label}${style && html` <small class=${style}>${state}</small>`}
+  </a></li>`;
+}
+
 /** `idle` are the services that have no arrow, and `selected` is the ID of the selected box. */
-function NetworkMap({ network, dependencies, idle, isRecorded, selected }) {
+function NetworkMap({ network, dependencies, idle, isRecorded, isFiltered, selected }) {
   const drawn = useMemo(() => dependencies.filter(isDrawn), [dependencies]);
   const undrawn = dependencies.length - drawn.length;
   return html`<figure class="map">
     <figcaption><span class="chip" style=${`--hue:${hue(network)}`}>${network}</span></figcaption>
     ${drawn.length > 0 && html`<${Drawing} network=${network} dependencies=${drawn} selected=${selected} />`}
     ${!isRecorded && html`<p class="soft">This network has no policy, so it records no flows. To record them without blocking any, run <code>weft policy deny ${network} --audit</code></p>`}
-    ${isRecorded && !dependencies.length && html`<p class="soft">No flows yet. They appear here a few seconds after a container connects.</p>`}
+    ${isRecorded && !isFiltered && !dependencies.length && html`<p class="soft">No flows yet. They appear here a few seconds after a container connects.</p>`}
     ${undrawn > 0 && html`<p class="soft">Not drawn: ${plural(undrawn, "flow")} with an address that no container has. See the table below.</p>`}
-    ${idle.length > 0 && html`<ul class="chips"><li class="soft">${isRecorded ? "Without flows:" : "Running:"}</li>
-      ${idle.slice(0, MAX_CHIPS).map((node) => html`<li><a class="chip" style=${node.project && tint(node.project)} href=${link("flows", node.id)}>${node.label}</a></li>`)}
+    ${idle.length > 0 && html`<ul class="chips"><li class="soft">${isRecorded && !isFiltered ? "Without flows:" : "Services:"}</li>
+      ${idle.slice(0, MAX_CHIPS).map((node) => html`<${ServiceChip} node=${node} />`)}
       ${idle.length > MAX_CHIPS && html`<li class="soft">and ${idle.length - MAX_CHIPS} more</li>`}
     </ul>`}
   </figure>`;
@@ -65,7 +65,7 @@ function NetworkMap({ network, dependencies, idle, isRecorded, selected }) {
 
 /** The counts give way to the side panel, which lists them by container. */
 function FlowTable({ dependencies, hasNetworks, hasCounts }) {
-  const headings = ["Verdict", "Source", "Destination", "Port", hasNetworks && "Network", "Policy", hasCounts && ">Attempts", hasCounts && ">Open", ">Last seen"].filter(Boolean);
+  const headings = ["Verdict", "Source", "Destination", "Port", hasNetworks && "Network", "Policy", hasCounts && ">Total attempts", hasCounts && ">Open", ">Last seen"].filter(Boolean);
   return html`<${Table} title="Flows" kind="cards" headings=${headings} rows=${dependencies} row=${(one) => html`<tr key=${one.id}>
     <td class="verdict"><${Verdict} ...${one} /></td>
     <td class="from"><${NodeLink} node=${one.from} /></td>
@@ -93,23 +93,24 @@ export function ServiceMap({ state, traffic, at, network, project, search }) {
     const select = (all) => all.filter((one) => isInScope(one) && isSelected(one) && (!search.text || search.dependency(one)));
     const found = select(traffic.dependencies);
     const dependencies = found.filter((one) => !verdict || one.verdict === verdict);
-    return { found, dependencies, byNetwork: groupBy([...dependencies, ...(verdict ? [] : select(traffic.published))], (one) => one.network) };
+    return { found, dependencies, byNetwork: Map.groupBy([...dependencies, ...(verdict ? [] : select(traffic.published))], (one) => one.network) };
   }, [traffic, at.kind, at.id, network, project, search.text, verdict]);
   if (!shown) return html`<p class="soft">Loading the flows…</p>`;
 
   const { error, report: { recorded = [], gaps = [], observed_seconds: observed } } = traffic;
   const isFiltered = Boolean(verdict || search.text || at.id);
-  const linked = new Set([...traffic.dependencies.filter(isDrawn), ...traffic.published].flatMap(({ from, to }) => [from, to]));
-  const running = [...traffic.nodes.values()].filter((node) => node.endpoints.length && isInProject(node));
-  const idle = groupBy(running.filter((node) => !linked.has(node)).sort((a, b) => compare(a.project ?? "", b.project ?? "") || compare(a.id, b.id)), (node) => node.network);
-  const networks = unique([...shown.byNetwork.keys(), ...(isFiltered || error ? [] : [...(project ? [] : recorded), ...idle.keys()])])
+  // Services without an arrow are listed. So are those that the search finds, unless it has found one of their arrows.
+  const linked = new Set([...shown.byNetwork.values()].flat().filter(isDrawn).flatMap(({ from, to }) => [from, to]));
+  const listed = verdict || at.id ? [] : [...traffic.nodes.values()].filter((node) => !linked.has(node) && isInProject(node) && node.endpoints.some(search.container));
+  const idle = Map.groupBy(listed.sort((a, b) => compare(a.project ?? "", b.project ?? "") || compare(a.id, b.id)), (node) => node.network);
+  const networks = unique([...shown.byNetwork.keys(), ...(isFiltered || project ? [] : recorded), ...idle.keys()])
     .filter((name) => !network || name === network)
     .sort((a, b) => recorded.includes(b) - recorded.includes(a) || compare(a, b));
   const used = new Set(shown.dependencies.flatMap(({ network, policies }) => policies.map((name) => policyId({ network, name }))));
   const isListed = (policy) => {
     if (at.kind === "policy") return policyId(policy) === at.id;
     if (verdict || at.id) return used.has(policyId(policy));
-    const projects = [policy.from, policy.to].map((selector) => projectOf(selector?.labels)).filter(Boolean);
+    const { projects } = policy;
     const isInScope = (!network || policy.network === network) && (!project || (projects.length ? projects.includes(project) : networks.includes(policy.network)));
     return used.has(policyId(policy)) || (isInScope && search.policy(policy));
   };
@@ -120,13 +121,14 @@ export function ServiceMap({ state, traffic, at, network, project, search }) {
   return html`<section aria-label="Service map">
       <div class="toolbar">
         <h2>Service map</h2>
-        ${observed !== undefined && html`<span class="soft">Last ${duration(observed)}, under the current policies</span>`}
+        ${observed !== undefined && html`<span class="soft">Seen in the last hour, under the current policies</span>`}
         ${recorded.length > 0 && html`<${VerdictFilter} dependencies=${shown.found} verdict=${verdict} setVerdict=${setVerdict} />`}
       </div>
       ${error && html`<p class="notice bad" role="alert">Cannot read the flows: ${prose(error)}</p>`}
       ${gaps.map((gap) => html`<p class="notice warn">${prose(gap.message)}</p>`)}
-      ${networks.map((name) => html`<${NetworkMap} key=${name} network=${name} dependencies=${shown.byNetwork.get(name) ?? []}
-        idle=${(!isFiltered && idle.get(name)) || []} isRecorded=${recorded.includes(name)} selected=${at.id} />`)}
+      ${observed < PERIOD_SECONDS && html`<p class="notice soft">Flows may be missing, because a network or host has recorded for only ${duration(observed)} of that hour.</p>`}
+      ${traffic.report.flows && networks.map((name) => html`<${NetworkMap} key=${name} network=${name} dependencies=${shown.byNetwork.get(name) ?? []}
+        idle=${idle.get(name) ?? []} isRecorded=${recorded.includes(name)} isFiltered=${isFiltered} selected=${at.id} />`)}
       ${!networks.length && !error && html`<p class="map empty soft">${empty}</p>`}
     </section>
     <${FlowTable} dependencies=${shown.dependencies} hasNetworks=${hasNetworks} hasCounts=${!at.id} />
@@ -134,16 +136,16 @@ export function ServiceMap({ state, traffic, at, network, project, search }) {
 }
 
 /** The containers, published ports and flows of one box. Its flows are listed by container. */
-export function FlowDetails({ state, traffic, selected: node }) {
+export function FlowDetails({ traffic, selected: node }) {
   const name = (end, { endpoints, label }) => {
-    const isRunning = endpoints.some(({ id }) => id === end?.endpoint);
-    return isRunning ? html`<a href=${link("container", end.endpoint)} title=${end.address}>${end.name}</a>` : (end?.name ?? end?.address ?? label);
+    const running = endpoints.find(({ id }) => id === end?.endpoint);
+    return running ? html`<a href=${link("container", running.container)} title=${end.address}>${end.name}</a>` : (end?.name ?? end?.address ?? label);
   };
   const table = (title, side) => {
     const flows = traffic.dependencies.filter((one) => one[side] === node).flatMap(({ flows }) => flows);
     const key = ({ source, destination, to, port, verdict }) => [source.name ?? source.address, destination?.name ?? destination?.address, to.id, port, verdict].join(" ");
-    const rows = [...groupBy(flows, key)].sort(([a, [first]], [b, [second]]) => severity(first) - severity(second) || compare(a, b));
-    return html`<${Table} title=${title} headings=${["Flow", "Verdict", ">Attempts"]} rows=${rows} row=${([, own]) => {
+    const rows = [...Map.groupBy(flows, key)].sort(([a, [first]], [b, [second]]) => severity(first) - severity(second) || compare(a, b));
+    return html`<${Table} title=${title} headings=${["Flow", "Verdict", ">Total attempts"]} rows=${rows} row=${([, own]) => {
       const [flow] = own;
       const earlier = unique(own.map(({ recorded }) => recorded)).filter((verdict) => verdict && verdict !== flow.verdict);
       const notes = [portText(flow), flow.destination && flow.domain, earlier.length && `was ${earlier.join(" and ")}`];
@@ -159,11 +161,11 @@ export function FlowDetails({ state, traffic, selected: node }) {
   const published = traffic.published.filter(({ from, to }) => from === node || to === node);
   return html`<div class="flows">
     ${node.endpoints.length > 0 && html`<${Facts} rows=${[
-      ["Service", serviceLinks(state, node.endpoints)],
-      ["Containers", html`<ul class="chips">${node.endpoints.map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} hasHost />`)}</ul>`],
+      ["Service", serviceLinks(node.endpoints)],
+      ["Containers", html`<${Chips} endpoints=${node.endpoints} hasHost />`],
     ]} />`}
-    <${Table} title="Published ports" headings=${["Port", "Target", "Clients"]} rows=${published} row=${({ port, to, target, clients }) => html`<tr>
-      <td>${port}</td><td>${to.label}:${target}</td><td>${clients.join(", ") || "any"}</td>
+    <${Table} title="Published ports" kind="wrapped" headings=${["Service", "Port"]} rows=${published} row=${({ to, publications }) => html`<tr>
+      <td>${to.label}</td><td>${unique(publications.map(({ text }) => text)).join(", ")}</td>
     </tr>`} />
     ${table("Incoming", "to")}${table("Outgoing", "from")}
   </div>`;

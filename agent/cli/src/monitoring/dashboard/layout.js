@@ -3,7 +3,7 @@
 // Both layouts take nodes `{ id, width, zone, project }` and links `{ from, to, verdict, label, labelWidth }`.
 // They return the drawing's size, a box for each node, a route for each link, the zones and a
 // frame for each project.
-import { compare, groupBy, sum, unique } from "./common.js";
+import { compare, sum, unique } from "./common.js";
 import { severity } from "./dependencies.js";
 
 const BOX_HEIGHT = 48;
@@ -24,7 +24,7 @@ const max = (values) => Math.max(0, ...values);
 const mean = (values) => sum(values) / values.length;
 const extent = (values) => [Math.min(...values), Math.max(...values)];
 /** Returns each project with its cells. */
-const projectsOf = (cells) => [...groupBy(cells, ({ project }) => project)].filter(([project]) => project);
+const projectsOf = (cells) => [...Map.groupBy(cells, ({ project }) => project)].filter(([project]) => project);
 /** Orders the cells of a column. All cells of a project have the same level. */
 const byLevel = (a, b) => a.level - b.level || compare(a.project ?? "", b.project ?? "");
 const isLoop = ({ from, to }) => from === to;
@@ -87,9 +87,9 @@ export function columnLayout(nodes, links, available) {
 export function stackLayout(nodes, links, width) {
   const boxes = rank(nodes, links);
   const byColumn = [...boxes.values()].sort((a, b) => a.column - b.column);
-  const stack = [...groupBy(byColumn, (box) => box.project ?? box).values()].flat();
+  const stack = [...Map.groupBy(byColumn, (box) => box.project ?? box).values()].flat();
   const between = links.filter((link) => !isLoop(link));
-  const bundles = [...groupBy(between, bundle)].map(([key, links]) => ({ key, links }));
+  const bundles = [...Map.groupBy(between, bundle)].map(([key, links]) => ({ key, links }));
   const margin = MARGIN / 2;
   const inset = stack.some(({ project }) => project) ? FRAME_PADDING + 2 : margin;
   let bottom = 0;
@@ -149,7 +149,7 @@ function bordersOf(cells, yOf = ({ y }) => y) {
 /** Returns a box for each node, in a later column than its clients. A link that closes a cycle points back. */
 function rank(nodes, links) {
   const between = links.filter((link) => !isLoop(link));
-  const [outgoing, incoming] = [groupBy(between, ({ from }) => from), groupBy(between, ({ to }) => to)];
+  const [outgoing, incoming] = [Map.groupBy(between, ({ from }) => from), Map.groupBy(between, ({ to }) => to)];
   const order = [];
   const seen = new Set();
   const visit = (node) => {
@@ -229,7 +229,7 @@ function gap(a, b) {
 /** Moves each cell as near to its neighbours as the order of its columns allows. Returns the lowest edge. */
 function alignRows(columns, top) {
   const pairs = columns.flatMap((cells) => cells.slice(1).map((cell, at) => [cells[at], cell]));
-  const [uppers, lowers] = [groupBy(pairs, ([, lower]) => lower), groupBy(pairs, ([upper]) => upper)];
+  const [uppers, lowers] = [Map.groupBy(pairs, ([, lower]) => lower), Map.groupBy(pairs, ([upper]) => upper)];
   /** Returns a function from a cell to `start(cell)`, or to where its neighbours push it: down (1) or up (-1). */
   const push = (direction, start) => {
     const known = new Map();
@@ -284,7 +284,7 @@ function spaceColumns(columns, limit) {
     if (column) x += Math.round(Math.min(96, 40 + climb / 6)) + leads.left;
     for (const cell of cells) {
       const slotsOn = (side) => {
-        const slots = [...groupBy(cell[side], ({ slot }) => slot)].map(([slot, hops]) => [slot, mean(hops.map(({ peer }) => peer.y))]);
+        const slots = [...Map.groupBy(cell[side], ({ slot }) => slot)].map(([slot, hops]) => [slot, mean(hops.map(({ peer }) => peer.y))]);
         return slots.sort((a, b) => a[1] - b[1]).map(([slot]) => slot);
       };
       Object.assign(cell, { x, width, leads, slots: { left: slotsOn("left"), right: slotsOn("right") } });
@@ -318,7 +318,7 @@ function arrowhead(x, y, side) {
 
 /** Draws the links between the replicas of a service as loops on top of its box. */
 function loops(boxes, links) {
-  return [...groupBy(links.filter(isLoop), ({ to }) => boxes.get(to))].flatMap(([box, own]) => {
+  return [...Map.groupBy(links.filter(isLoop), ({ to }) => boxes.get(to))].flatMap(([box, own]) => {
     let right = box.x + box.width - 14;
     return own.map((link) => {
       const [x, y] = [right - 20, box.y - box.height / 2];

@@ -1,9 +1,8 @@
 // Draws the dependencies of one network.
-import { compare, groupBy, link, plural, sum, unique } from "./common.js";
+import { compare, link, plural, sum, tint, unique } from "./common.js";
 import { severity } from "./dependencies.js";
 import { columnLayout, stackLayout } from "./layout.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
-import { tint } from "./projects.js";
 
 const MAX_LINKS = 120;
 /** The most boxes of each class. The others share a box, so that a scan cannot fill the map. */
@@ -38,8 +37,17 @@ function fit(text, font, width) {
 /** Returns whether the map can draw a dependency. An address that no container has belongs to no service. */
 export const isDrawn = ({ from, to }) => from.kind !== "unknown" && to.kind !== "unknown";
 
+/** Returns the state of a service's containers and its CSS class. */
+export function stateOf({ endpoints, unready, down }) {
+  if (!endpoints.length) return ["not running"];
+  if (down === endpoints.length) return ["down", "bad"];
+  if (!unready) return [plural(endpoints.length, "container")];
+  return [`${endpoints.length - unready} of ${endpoints.length} ready`, unready < endpoints.length ? "warn" : "bad"];
+}
+
 /** Returns the second line of a box and its CSS class. `incoming` are the dependencies that end there. */
-function noteOf({ kind, endpoints, unready }, incoming, outgoing) {
+function noteOf(node, incoming, outgoing) {
+  const { kind } = node;
   if (kind === "ingress") return [plural(unique(outgoing.map(({ port }) => port)).length, "published port")];
   if (kind === "address") return ["outside address"];
   if (kind === "domain") {
@@ -47,14 +55,12 @@ function noteOf({ kind, endpoints, unready }, incoming, outgoing) {
     if (addresses.length) return [plural(addresses.length, "address", "addresses")];
     return incoming.some(({ verdict }) => verdict === "denied") ? ["name refused", "bad"] : ["no connection yet"];
   }
-  if (!endpoints.length) return ["not running"];
-  if (!unready) return [plural(endpoints.length, "container")];
-  return [`${endpoints.length - unready} of ${endpoints.length} ready`, unready < endpoints.length ? "warn" : "bad"];
+  return stateOf(node);
 }
 
 /** Returns the box of each node. */
 function boxesOf(dependencies) {
-  const [incoming, outgoing] = [groupBy(dependencies, ({ to }) => to), groupBy(dependencies, ({ from }) => from)];
+  const [incoming, outgoing] = [Map.groupBy(dependencies, ({ to }) => to), Map.groupBy(dependencies, ({ from }) => from)];
   const boxes = new Map();
   const services = [...incoming.keys(), ...outgoing.keys()].filter(({ kind }) => kind === "service");
   // A frame around all services would tell nothing apart.
@@ -68,7 +74,7 @@ function boxesOf(dependencies) {
     const name = { domain: "domains", address: "addresses" }[node.kind];
     return name && incoming.get(node)?.every(({ verdict }) => verdict === "denied") ? `denied ${name}` : name;
   };
-  for (const [name, nodes] of groupBy(unique([...incoming.keys(), ...outgoing.keys()]), classOf)) {
+  for (const [name, nodes] of Map.groupBy(unique([...incoming.keys(), ...outgoing.keys()]), classOf)) {
     const others = nodes.length > MAX_BOXES[name] + 1 ? nodes.splice(MAX_BOXES[name]) : [];
     for (const node of nodes) boxes.set(node, box(node, noteOf(node, incoming.get(node) ?? [], outgoing.get(node) ?? []), link("flows", node.id)));
     const shared = others.length && box({ id: `~${name}`, kind: others[0].kind, label: `${others.length} more` }, [name]);
@@ -82,7 +88,7 @@ function boxesOf(dependencies) {
 /** Returns one link for the ports between two boxes that have the same verdict, most important first. */
 function linksOf(dependencies) {
   const boxes = boxesOf(dependencies);
-  const groups = groupBy(dependencies, ({ from, to, verdict }) => `${boxes.get(from).id} ${boxes.get(to).id} ${verdict}`);
+  const groups = Map.groupBy(dependencies, ({ from, to, verdict }) => `${boxes.get(from).id} ${boxes.get(to).id} ${verdict}`);
   const links = [...groups].map(([id, own]) => {
     const [from, to, { verdict }] = [boxes.get(own[0].from), boxes.get(own[0].to), own[0]];
     const ports = unique(own.map(({ port }) => port)).sort(compare);
@@ -156,7 +162,7 @@ export function Drawing({ network, dependencies, selected }) {
   const lit = routes.map(({ link }) => link).filter(({ id, from, to }) => [id, from.id, to.id].includes(pointed));
   const isDim = (id) => lit.length > 0 && !lit.some((link) => [link.id, link.from.id, link.to.id].includes(id));
   // The routes of a bundle share a label, which a lit one draws.
-  const labelled = new Set([...groupBy(routes, ({ bundle }) => bundle).values()].map((own) => own.find(({ link }) => lit.includes(link)) ?? own[0]));
+  const labelled = new Set([...Map.groupBy(routes, ({ bundle }) => bundle).values()].map((own) => own.find(({ link }) => lit.includes(link)) ?? own[0]));
   const shared = (id) => ({ key: id, isDim: isDim(id), point: (isOn) => setPointed(isOn ? id : undefined) });
   return html`<div class="drawing" ref=${element}>
     <svg viewBox=${`0 0 ${width} ${height}`} style=${`max-width:${width}px; min-width:${MIN_SCALE * width}px`} role="group" aria-label=${`Dependencies on ${network}`}>

@@ -1,105 +1,87 @@
-// Polls the agent for the cluster's state.
-import { get, groupBy } from "./common.js";
+// Polls `weft dashboard`, and links the objects in its responses to each other.
+import { compare, sum, unique } from "./common.js";
 import { useEffect, useMemo, useState } from "./preact.js";
-import { addProjects } from "./projects.js";
 
-const POLL_INTERVAL_MS = 2000;
-/** The time for which a poll may wait before the page marks its data as old. */
-const MAX_WAIT_MS = 8000;
-const RESOURCES = {
-  status: "/v1/status",
-  nodes: "/nodes.json",
-  members: "/v1/members",
-  networks: "/v1/networks",
-  endpoints: "/v1/endpoints",
-  services: "/v1/services?by_project=true",
-};
+export const POLL_INTERVAL_MS = 2000;
+/** These exceed the times for which the command waits for the agent, so a timeout is never the agent's fault. */
+const CLUSTER_TIMEOUT_MS = 20_000;
+const TIMEOUT_MS = 150_000;
 
-/** Returns one endpoint of each container, which has an endpoint on each of its networks. */
-export const containersOf = (endpoints) => [...groupBy(endpoints, ({ node_id, name }) => `${node_id}/${name}`).values()].map(([first]) => first);
+/** Fetches JSON. An error's message names the cause: the command or the connection to it, the session, or the agent. */
+export async function get(path, timeout = TIMEOUT_MS) {
+  const lost = (error) => {
+    const what = error.name === "TimeoutError" ? "does not respond" : "is not reachable";
+    throw new Error(`\`weft dashboard\` ${what}; check that it is running, and so is any SSH tunnel to it`);
+  };
+  const response = await fetch(path, { signal: AbortSignal.timeout(timeout) }).catch(lost);
+  if (response.status === 401) throw new Error("the session has expired; open the URL that `weft dashboard` has printed");
 
-/** Returns the bytes that each service has carried through this host. */
-async function readServiceBytes() {
-  const text = await fetch("/metrics").then((response) => response.text());
-  const bytes = new Map();
-  for (const line of text.matchAll(/^weft_service_bytes_total\{(.*)\} (\d+)/gm)) {
-    const labels = Object.fromEntries([...line[1].matchAll(/(\w+)="([^"]*)"/g)].map((m) => [m[1], m[2]]));
-    const key = `${labels.network}/${labels.service}`;
-    bytes.set(key, (bytes.get(key) ?? 0) + Number(line[2]));
-  }
-  return bytes;
+  const body = await response.json().catch(lost);
+  if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
+  return body;
 }
 
-/** Fetches the cluster state, and each service's traffic rate on this host since the state `before`. */
-async function poll(before) {
-  const parts = await Promise.all(Object.entries(RESOURCES).map(async ([part, path]) => [part, await get(path)]));
-  const state = Object.fromEntries(parts);
-  addProjects(state);
-  state.bytes = await readServiceBytes();
-  state.at = Date.now();
-
-  const rates = new Map();
-  for (const [key, earlier] of before?.bytes ?? []) {
-    rates.set(key, Math.max(0, (state.bytes.get(key) ?? 0) - earlier) / ((state.at - before.at) / 1000));
-  }
-  state.rate = (key) => rates.get(key);
-  return state;
-}
-
-/** Polls something that each host is asked for, so that large clusters poll less often. It is undefined after a failure. */
-function useAllHosts(read, hosts) {
-  const [value, setValue] = useState();
+/**
+ * Calls `read` with its last result every `interval` milliseconds, unless that is undefined. Returns the last
+ * `value` that could be read. While reading fails, also returns the `fault`, and the value's `age` in seconds.
+ */
+export function usePoll(read, interval) {
+  const [polled, setPolled] = useState({});
   useEffect(() => {
-    let timer, isStopped;
+    let last = polled, timer, isStopped;
     const refresh = async () => {
-      setValue(await read().catch(() => undefined));
-      if (!isStopped) timer = setTimeout(refresh, Math.max(POLL_INTERVAL_MS, hosts * 50));
-    };
-    if (hosts) refresh();
-    return () => ((isStopped = true), clearTimeout(timer));
-  }, [hosts]);
-  return value;
-}
-
-/** Polls the findings and notes of all hosts. */
-export function useFindings(hosts) {
-  return useAllHosts(async () => {
-    const [findings, notes] = await Promise.all([get("/findings.json"), get("/v1/notes").catch(() => undefined)]);
-    return { ...findings, notes };
-  }, hosts);
-}
-
-/** Adds what `weft ps` shows to `state`: the `rows` by endpoint ID, and the commands without an endpoint. */
-function withListing(state, listing) {
-  const rows = new Map(listing?.endpoints.map((row) => [row.id, row]));
-  const unattached = (listing?.unattached ?? []).map((command) => ({ ...command, id: `${command.node}/${command.name}` }));
-  return { ...state, rows, unattached, isListed: Boolean(listing) };
-}
-
-/** Returns the last `state` that could be read. While it is not current, also returns the `fault` and its `age` in seconds. */
-export function useCluster() {
-  const [polled, setPolled] = useState();
-  const [failure, setFailure] = useState();
-  useEffect(() => {
-    let last, timer;
-    const fail = (fault) => setFailure({ fault, at: Date.now() });
-    const refresh = async () => {
-      const watchdog = setInterval(fail, MAX_WAIT_MS, "The agent does not respond.");
       try {
-        last = await poll(last);
-        setPolled(last);
-        setFailure(undefined);
+        last = { value: await read(last.value), at: Date.now() };
       } catch (error) {
-        fail(error.message === "expired" ? "The session has expired. Run `weft dashboard` again." : `Cannot reach the agent: ${error.message}`);
+        last = { ...last, fault: error.message, age: (Date.now() - last.at) / 1000 };
       }
-      clearInterval(watchdog);
-      timer = setTimeout(refresh, POLL_INTERVAL_MS);
+      if (isStopped) return;
+      setPolled(last);
+      timer = setTimeout(refresh, interval);
     };
-    refresh();
-    return () => clearTimeout(timer);
-  }, []);
+    if (interval) refresh();
+    return () => ((isStopped = true), clearTimeout(timer));
+  }, [interval]);
+  return polled;
+}
 
-  const listing = useAllHosts(() => get("/containers.json"), polled?.nodes.length);
-  const state = useMemo(() => polled && withListing(polled, listing), [polled, listing]);
-  return { state, fault: failure?.fault, age: failure && polled && (failure.at - polled.at) / 1000 };
+/** Reads what each host is asked for, and adds each endpoint's bytes per second since the reading `before`. */
+async function readHosts(before) {
+  const at = Date.now();
+  const hosts = await get("/hosts.json");
+  const rates = Object.entries(hosts.bytes).map(([id, bytes]) => [id, ((bytes - before?.bytes[id]) * 1000) / (at - before?.at)]);
+  return { ...hosts, at, rates: new Map(rates.filter(([, rate]) => rate >= 0)) };
+}
+
+/** Links each endpoint to its services, ports and container. `hosts` is undefined until they have reported. */
+function join(cluster, hosts) {
+  const services = cluster.services.map((service) => {
+    const rates = service.backends.map(({ id }) => hosts?.rates.get(id));
+    return { ...service, rate: rates.length && !rates.includes(undefined) ? sum(rates) : undefined };
+  });
+  services.sort((a, b) => compare(a.network, b.network) || compare(a.name, b.name));
+
+  // An endpoint can back both its project's service and one that spans projects.
+  const backends = Map.groupBy(services.flatMap((service) => service.backends.map((backend) => ({ ...backend, service }))), ({ id }) => id);
+  const endpoints = cluster.endpoints.map((endpoint) => ({
+    ...endpoint,
+    // Unlike the endpoint's ID, this survives a restart and is the same on all networks.
+    container: `${endpoint.node_id}/${endpoint.name}`,
+    backends: backends.get(endpoint.id) ?? [],
+    ports: hosts?.ports[endpoint.id],
+  }));
+
+  const projects = unique([...endpoints.map(({ project }) => project), ...services.flatMap(({ projects }) => projects)]);
+  return { ...cluster, services, endpoints, projects: projects.filter(Boolean).sort(compare) };
+}
+
+/** Returns the last `state` and the last report of all `hosts`. While either is old, also returns the `fault` and the `age`. */
+export function useCluster() {
+  const cluster = usePoll(() => get("/cluster.json", CLUSTER_TIMEOUT_MS), POLL_INTERVAL_MS);
+  // Large clusters ask their hosts less often.
+  const hosts = usePoll(readHosts, cluster.value && Math.max(POLL_INTERVAL_MS, cluster.value.nodes.length * 50));
+  const state = useMemo(() => cluster.value && join(cluster.value, hosts.value), [cluster.value, hosts.value]);
+
+  const { fault, age } = cluster.fault ? cluster : hosts;
+  return { state, hosts: hosts.value, fault, age };
 }

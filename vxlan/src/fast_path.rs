@@ -512,7 +512,7 @@ mod tests {
         let open = || FastPath::new([1; 16].into(), shared.clone());
         let has_backend = |last: u8| {
             let key = layout::Address { ip: [u32::from(last).to_be(), 0, 0, 0], network: 1 };
-            loaded.backends.get::<_, layout::Backend>(&key).is_ok()
+            loaded.backends.get(&key).is_ok()
         };
 
         for last in [1, 2] {

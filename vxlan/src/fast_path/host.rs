@@ -3,10 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    os::fd::OwnedFd,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
+use aya::programs::{ProgramError, tc::SchedClassifierLink};
 use weft_model::{CollectTree as _, NetworkId, VtepAddr};
 
 use super::{
@@ -36,10 +36,10 @@ pub(crate) struct SharedPrograms {
     pub(crate) links: Option<BTreeSet<u32>>,
 }
 
-/// The descriptors that keep the programs attached to tcx hooks. They are not pinned, so the
+/// The links that keep the programs attached to tcx hooks. They are not pinned, so the
 /// programs are detached when the agent exits. That is intended: a program on tcx bypasses the
 /// filters of any qdisc that is added later, and only a running agent can correct that.
-type Attachments = BTreeMap<Tcx, Arc<OwnedFd>>;
+type Attachments = BTreeMap<Tcx, Arc<SchedClassifierLink>>;
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -62,7 +62,7 @@ pub(crate) enum UnderlayError {
     #[error("failed to attach the eBPF programs")]
     Attach(#[from] NetlinkError),
     #[error("failed to attach the eBPF programs with tcx")]
-    Tcx(#[from] io::Error),
+    Tcx(#[from] ProgramError),
     #[error(transparent)]
     Namespace(#[from] crate::NamespaceError),
 }
@@ -86,7 +86,7 @@ impl SharedPrograms {
         }
         let new = Arc::new(Loaded::load(self.object)?);
         for peer in &shared.checksummed {
-            new.checksummed.put(&vtep(peer.ip()), &0u8)?;
+            new.checksummed.put(&vtep(peer.ip()), &0)?;
         }
         shared.loaded = Arc::downgrade(&new);
         Ok(new)
@@ -108,7 +108,7 @@ impl SharedPrograms {
         if let Some(loaded) = shared.loaded.upgrade() {
             for peer in shared.checksummed.symmetric_difference(peers) {
                 if peers.contains(peer) {
-                    loaded.checksummed.put(&vtep(peer.ip()), &0u8)?;
+                    loaded.checksummed.put(&vtep(peer.ip()), &0)?;
                 } else {
                     loaded.checksummed.remove(&vtep(peer.ip()))?;
                 }
@@ -243,7 +243,7 @@ fn attach_filter(
 }
 
 /// Makes `program` the last one on `hook`.
-fn attach_last(tcx: &mut Attachments, hook: Tcx, program: &Program) -> io::Result<()> {
+fn attach_last(tcx: &mut Attachments, hook: Tcx, program: &Program) -> Result<(), ProgramError> {
     if !hook.ends_with(program) {
         tcx.remove(&hook);
         tcx.insert(hook, Arc::new(hook.attach(program)?));

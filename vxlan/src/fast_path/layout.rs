@@ -5,20 +5,13 @@
 
 #![expect(unsafe_code, reason = "the kernel copies these structs as bytes")]
 
-/// A type without padding, for which all bit patterns are valid.
-///
-/// # Safety
-///
-/// An implementation must have both properties.
-pub(super) unsafe trait Plain: Copy + Default {}
-
 macro_rules! plain {
     ($($name:ty),*) => {$(
         // SAFETY: these consist of integers, and clang has checked that they have no padding.
-        unsafe impl Plain for $name {}
+        unsafe impl aya::Pod for $name {}
     )*};
 }
-plain!(u8, u32, Network, Address, Endpoint, Backend, Frontend, Traffic);
+plain!(Network, Address, Endpoint, Backend, Frontend, Traffic);
 
 /// The length of the arrays that have an element for each network. Number 0 is unused.
 pub(super) const NETWORKS: u16 = 8192;

@@ -1,17 +1,13 @@
 //! Loads the programs from the compiled object, once for all networks of a host.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
-    io,
-    os::fd::AsRawFd as _,
+    collections::BTreeSet,
     sync::{Mutex, PoisonError},
 };
 
-use weft_model::CollectTree as _;
-
 use super::{
-    bpf::{LoadError, Map, MapSpec, Program},
-    layout::NETWORKS,
+    bpf::{Array, LoadError, Map, Object, Program},
+    layout::{Address, Backend, Endpoint, Frontend, NETWORKS, Network, Traffic},
 };
 
 /// The sources in `programs`, compiled for little-endian machines. The object is committed so that
@@ -27,45 +23,29 @@ pub(super) struct Loaded {
     pub(super) transit: Program,
     pub(super) received: Program,
     pub(super) sent: Program,
-    pub(super) settings: Map,
-    pub(super) endpoints: Map,
-    pub(super) backends: Map,
-    pub(super) frontends: Map,
-    pub(super) checksummed: Map,
+    pub(super) settings: Array<Network>,
+    pub(super) endpoints: Map<Address, Endpoint>,
+    pub(super) backends: Map<Address, Backend>,
+    pub(super) frontends: Map<Frontend, Traffic>,
+    pub(super) checksummed: Map<u32, u8>,
     /// The network numbers that are in use.
     numbers: Mutex<BTreeSet<u16>>,
 }
 
 impl Loaded {
-    pub(super) fn load(object: &[u8]) -> Result<Self, LoadError> {
-        // Copy to the heap, because the ELF parser needs aligned data.
-        let mut parsed = aya_obj::Object::parse(&Vec::from(object)).map_err(io::Error::other)?;
-
-        // Create the maps, and patch their descriptors into the instructions that refer to them.
-        let definitions: BTreeMap<_, _> = parsed.maps.drain().collect_tree();
-        let mut maps = BTreeMap::new();
-        for (name, definition) in &definitions {
-            maps.insert(name.as_str(), Map::create(MapSpec::of(name, definition))?);
-        }
-        let opened = maps.iter().map(|(name, map)| (*name, map.as_raw_fd(), &definitions[*name]));
-        parsed.relocate_maps(opened, &HashSet::new()).map_err(io::Error::other)?;
-
-        let load = |name| {
-            let function = &parsed.functions[&parsed.programs[name].function_key()];
-            Program::load(name, &function.instructions)
-        };
-        let mut map = |name| maps.remove(name).expect("the object defines the map");
+    pub(super) fn load(elf: &[u8]) -> Result<Self, LoadError> {
+        let object = Object::open(elf)?;
         Ok(Self {
-            forward: load("weft_forward")?,
-            learn: load("weft_learn")?,
-            transit: load("weft_transit")?,
-            received: load("weft_received")?,
-            sent: load("weft_sent")?,
-            settings: map("settings"),
-            endpoints: map("endpoints"),
-            backends: map("backends"),
-            frontends: map("frontends"),
-            checksummed: map("checksummed"),
+            forward: object.load_program("weft_forward")?,
+            learn: object.load_program("weft_learn")?,
+            transit: object.load_program("weft_transit")?,
+            received: object.load_program("weft_received")?,
+            sent: object.load_program("weft_sent")?,
+            settings: object.take_array("settings")?,
+            endpoints: object.take_map("endpoints")?,
+            backends: object.take_map("backends")?,
+            frontends: object.take_map("frontends")?,
+            checksummed: object.take_map("checksummed")?,
             numbers: Mutex::default(),
         })
     }

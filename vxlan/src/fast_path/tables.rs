@@ -13,12 +13,13 @@ use std::{
     },
 };
 
+use aya::Pod;
 use weft_desired::{Counters, Frontend, NetworkBalance, Traffic};
 use weft_model::{CollectTree as _, MacAddr};
 
 use super::{
     bpf::Map,
-    layout::{self, Address, Backend, Endpoint, Mac, Network, Plain, ROUTER},
+    layout::{self, Address, Backend, Endpoint, Mac, Network, ROUTER},
     links::Links,
     object::Loaded,
 };
@@ -33,6 +34,9 @@ use crate::{
 /// of the address.
 pub(crate) type Backends = BTreeSet<(IpAddr, u16)>;
 
+/// The traffic that the programs have counted for each frontend.
+type Counts = Map<layout::Frontend, layout::Traffic>;
+
 /// A network's entries in the shared maps. Dropping this leaves them in place, because the programs
 /// outlive the agent.
 #[derive(Debug)]
@@ -46,14 +50,14 @@ pub(super) struct Tables {
     backends: BTreeMap<IpAddr, Backend>,
     frontends: BTreeSet<Frontend>,
     /// The previous agent's counters and its number for the network, until they have been copied.
-    inherited: Option<(Map, u16)>,
+    inherited: Option<(Counts, u16)>,
 }
 
 impl Tables {
     /// Allocates a network number and starts with no entries. `predecessor` is the program id and
     /// network number of the previous agent's filter, whose traffic counters are carried over.
     pub(super) fn new(loaded: Arc<Loaded>, predecessor: Option<(u32, u16)>) -> io::Result<Self> {
-        let inherit = |(id, number)| Some((Map::of_program(id, loaded.frontends.spec())?, number));
+        let inherit = |(id, number)| Some((Map::of_program(id, "frontends")?, number));
         Ok(Self {
             number: loaded.allocate().ok_or_else(|| io::Error::other("too many networks"))?,
             settings: Network::default(),
@@ -73,7 +77,7 @@ impl Tables {
         // cache entries of that number's previous owner. Epochs are odd, and therefore never 0.
         static EPOCHS: AtomicU32 = AtomicU32::new(0);
         self.settings.epoch = EPOCHS.fetch_add(2, Ordering::Relaxed) | 1;
-        self.loaded.settings.put(&u32::from(self.number), &self.settings)
+        self.loaded.settings.put(self.number.into(), &self.settings)
     }
 
     /// Writes the endpoints in `changed`, except the `refused` addresses. Then writes the routers
@@ -138,8 +142,8 @@ impl Tables {
 
         let inherited = self.inherited.take();
         for frontend in &desired - &self.frontends {
-            let read = |(map, number): &(Map, u16)| map.get(&key(&frontend, *number)).ok();
-            let start: layout::Traffic = inherited.as_ref().and_then(read).unwrap_or_default();
+            let read = |(map, number): &(Counts, u16)| map.get(&key(&frontend, *number)).ok();
+            let start = inherited.as_ref().and_then(read).unwrap_or_default();
             map.put(&key(&frontend, self.number), &start)?;
             self.frontends.insert(frontend);
         }
@@ -176,8 +180,8 @@ impl Tables {
 
 /// Updates the entries of network `number` in `map`, so that those within `scope` equal `desired`.
 /// `known` mirrors the network's entries, and is updated too.
-fn set<V: Plain + Eq>(
-    map: &Map,
+fn set<V: Pod + Eq>(
+    map: &Map<Address, V>,
     number: u16,
     known: &mut BTreeMap<IpAddr, V>,
     scope: &Scope,
@@ -323,7 +327,7 @@ mod tests {
         large.release().unwrap();
         let has_first = |number: u16| {
             let key = Address { ip: [0; 4], network: number.into() };
-            loaded.backends.get::<_, Backend>(&key).is_ok()
+            loaded.backends.get(&key).is_ok()
         };
         assert_eq!(numbers.map(has_first), [false, true]);
         assert_eq!(loaded.allocate(), Some(numbers[0]));

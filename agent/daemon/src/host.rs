@@ -3,6 +3,8 @@
 //! The [`daemon`](crate::daemon) reads these at startup. Later changes to the underlay reach the
 //! [`control`](crate::control) task as events.
 
+#[cfg(test)]
+mod address_ranges;
 pub(crate) mod nat_range;
 pub(crate) mod disk_space;
 pub(crate) mod echo;

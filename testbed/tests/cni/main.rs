@@ -10,6 +10,7 @@ mod networks;
 mod nomad;
 mod nomad_clients;
 mod ports;
+mod virtual_machine;
 
 use std::time::Duration;
 

@@ -14,6 +14,7 @@ mod firewalls;
 mod host_settings;
 mod install;
 mod json_output;
+mod lan_relay;
 mod limits;
 mod network_move;
 mod ports;

@@ -3,6 +3,7 @@
 mod full_disk;
 mod logins;
 mod node_upgrade;
+mod process_unit;
 mod restarts;
 mod upgrade_guide;
 

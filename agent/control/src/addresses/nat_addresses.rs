@@ -22,7 +22,7 @@ pub struct NatSettings {
 
 impl NatSettings {
     /// Returns the host's NAT ranges and link pools.
-    pub(crate) fn pools(&self, context: HostContext) -> UplinkPools {
+    pub fn pools(&self, context: HostContext) -> UplinkPools {
         let nat_ranges = match self.range {
             Some(range) => vec![range.into(), RANGE_V6.into()],
             None => Vec::new(),

@@ -112,15 +112,13 @@ impl Exits {
 
     /// Returns the last crash of each service that has no working backend.
     pub(super) fn crashes(&self) -> Vec<Crash> {
-        let mut ledger = self.ledger();
         let snapshot = Arc::clone(&self.0.snapshots.borrow());
         if snapshot.warming_up {
             return Vec::new();
         }
 
-        // Follow first, because the ledger may not have seen this snapshot's backends yet.
-        ledger.follow(&snapshot, now());
-        ledger.crashes(&snapshot.cluster, now())
+        // Update the ledger first, because it may not have seen this snapshot's backends yet.
+        self.change(|ledger| ledger.crashes(&snapshot.cluster, now()))
     }
 
     /// Returns the last crash of each container that keeps crashing beside a working replica.

@@ -176,25 +176,22 @@ async fn refresh(
     local: &LocalEndpoint,
     siblings: &BTreeSet<EndpointId>,
 ) -> Reading {
-    match cached.filter(|reading| reading.siblings == *siblings) {
-        Some(reading) if Instant::now() < reading.expires => reading,
-        Some(expired) => read(local, expired.first, siblings.clone()).await,
+    let (first, last_known) = match cached.filter(|reading| reading.siblings == *siblings) {
+        Some(reading) if Instant::now() < reading.expires => return reading,
+        Some(expired) => (expired.first, expired.inside),
         // The sandbox is new or its endpoints have changed, so its start-up period begins now.
-        None => read(local, Instant::now(), siblings.clone()).await,
-    }
-}
+        None => (Instant::now(), NetnsState::default()),
+    };
 
-/// Reads the interfaces of an endpoint's sandbox. A sandbox that does not exist has none.
-async fn read(local: &LocalEndpoint, first: Instant, siblings: BTreeSet<EndpointId>) -> Reading {
     let path = local.sandbox.path();
-    let inside = spawn_blocking(move || NetnsState::read(&path).ok()).await.ok().flatten();
+    let inside = match spawn_blocking(move || NetnsState::read(&path)).await {
+        Ok(Ok(inside)) => inside,
+        // Keep the last reading, or a failure would clear the finding of a bypass that still exists.
+        Ok(Err(_)) | Err(_) => last_known,
+    };
+
     let valid_for = if first.elapsed() < START_GRACE { INTERVAL } else { INTERFACE_REFRESH };
-    Reading {
-        first,
-        expires: Instant::now() + valid_for,
-        siblings,
-        inside: inside.unwrap_or_default(),
-    }
+    Reading { first, expires: Instant::now() + valid_for, siblings: siblings.clone(), inside }
 }
 
 fn containers(snapshot: &Snapshot) -> impl Iterator<Item = &LocalEndpoint> {

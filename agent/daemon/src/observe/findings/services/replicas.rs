@@ -37,7 +37,7 @@ fn unhealthy(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
             );
             let inspect = command!("docker inspect {}", name);
             let remedy = format!("read the output of its health check with `{inspect}` on {node}");
-            findings.push(failing(name, problem, remedy));
+            findings.push(failing(name, problem, remedy).about_service(service.name));
         }
     }
     findings
@@ -55,7 +55,7 @@ fn crashing(snapshot: &Snapshot, crash: &Crash) -> Found {
         Some(logs) => format!("find the cause with `{logs}` on {node}, or stop the container"),
         None => "find the cause in its logs, or stop it".to_owned(),
     };
-    failing(name, problem, remedy)
+    failing(name, problem, remedy).about_service(&crash.group.service)
 }
 
 fn failing(container: &Label, problem: String, remedy: String) -> Found {

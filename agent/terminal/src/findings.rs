@@ -100,7 +100,15 @@ impl Changed {
         }
         tokio::time::sleep(SETTLE_TIME).await;
         // The change has been made, so a failed query must not fail the command.
-        let cluster = agent.findings().await.unwrap_or_default();
+        let cluster = match agent.findings().await {
+            Ok(cluster) => cluster,
+            Err(error) => {
+                return output::warn(format_args!(
+                    "cannot check the hosts for problems: {error}; run `weft status`"
+                ));
+            }
+        };
+
         for finding in &cluster.findings {
             if finding.text.may_follow_change(&self.networks, &self.ports) {
                 output::report(describe(finding));

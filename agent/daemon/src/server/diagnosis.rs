@@ -66,8 +66,8 @@ fn with_protocol(port: Option<u16>, protocol: Option<Protocol>) -> Result<Option
     }
 }
 
-async fn traffic(State(api): State<Api>) -> Json<Vec<ContainerTraffic>> {
-    Json(api.report.traffic().await)
+async fn traffic(State(api): State<Api>) -> Answer<Vec<ContainerTraffic>> {
+    Ok(Json(api.report.traffic().await?))
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -1,19 +1,22 @@
 //! Per-container traffic counters.
 
 use weft_api::types::ContainerTraffic;
+use weft_control::refusal::{Refusal, RefusalKind};
+use weft_model::Chain;
 
 use super::Report;
 
 impl Report {
     /// Returns the traffic counters of each local container, per network.
-    pub async fn traffic(&self) -> Vec<ContainerTraffic> {
+    pub async fn traffic(&self) -> Result<Vec<ContainerTraffic>, Refusal> {
         let snapshot = self.snapshot();
         let mut containers = Vec::new();
         for id in snapshot.state.endpoints.networks() {
             let Some(network) = snapshot.cluster.network(id) else { continue };
-            // Ignore a failure to read the counters, because kernel errors are reported as
-            // findings.
-            let ports = self.plane.traffic(id).await.unwrap_or_default();
+            let ports = self.plane.traffic(id).await.map_err(|error| {
+                let message = format!("network {}: {}", network.name, Chain(&error));
+                Refusal::new(RefusalKind::Failed, message)
+            })?;
             containers.extend(ports.into_iter().filter_map(|(id, traffic)| {
                 Some(ContainerTraffic {
                     id,
@@ -26,6 +29,6 @@ impl Report {
                 })
             }));
         }
-        containers
+        Ok(containers)
     }
 }

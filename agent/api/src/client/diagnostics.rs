@@ -14,11 +14,6 @@ impl Client {
         self.get("/v1/status").await
     }
 
-    /// Reads the status without parsing it, which also works with a newer agent.
-    pub async fn status_json(&self) -> Result<Value, ClientError> {
-        self.get("/v1/status").await
-    }
-
     /// Reads a resource of `node`, such as `networks`, without parsing it.
     pub async fn resource_json(
         &self,

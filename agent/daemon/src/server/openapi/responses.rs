@@ -79,10 +79,7 @@ pub(super) const RESPONSES: &[(&str, &str)] = &[
         "POST /v1/networks/NETWORK/clear-text",
         "Nothing. Records that a plain network may send clear text between public addresses.",
     ),
-    (
-        "GET /v1/encryption/default",
-        "Whether a new network is encrypted by default: `on` or `off`",
-    ),
+    ("GET /v1/encryption/default", "Whether a new network is encrypted by default: `on` or `off`"),
     (
         "GET /v1/encryption/test",
         "The reasons why the selected hosts cannot exchange encrypted traffic. Takes up to about \

@@ -63,6 +63,29 @@ fn peer_with_encryption_disabled_is_reported() -> anyhow::Result<()> {
 }
 
 #[test]
+fn ping_fails_while_the_tunnel_is_down_under_a_default_deny() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;
+    let pair = Pair::attach(&lab, "secret", "walrus")?;
+    let host = lab.host(1);
+    host.weft("policy deny secret")?.ok()?;
+    host.weft("ping h2")?.ok()?;
+
+    lab.host(2).sh("nft 'table inet cloud { chain in { type filter hook input priority 0; \
+                    udp dport 6791-6794 drop; }; }'")?;
+    eventually(TIMEOUT, "h1 notices that the tunnel is down", || {
+        host.finding("encrypted-node-unreachable", &["secret", "h2"])
+    })?;
+
+    for target in ["h2", pair.two.name()] {
+        let ping = host.weft(&format!("ping {target}"))?;
+        ensure!(ping.code == 5 && ping.stdout.contains("tunnel to h2 is down"), "{ping}");
+    }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("secret --encrypted --subnet 10.213.77.0/24")?;

@@ -79,8 +79,32 @@ impl Diagnosis {
         }
     }
 
+    /// Reports whether the encrypted tunnel reaches a peer, and looks for the cause if it does not.
+    pub(super) async fn encrypted_tunnel(
+        &self,
+        steps: &mut Steps,
+        snapshot: &Snapshot,
+        node: NodeId,
+    ) {
+        let tunnel = self.report.encryption().peers.into_iter().find(|peer| peer.node_id == node);
+        let Some(fault) = tunnel.and_then(|tunnel| tunnel.fault) else {
+            return self.tunnel_quality(steps, node);
+        };
+        let Some(peer) = snapshot.cluster.node(node) else { return };
+
+        let name = peer.name.as_str();
+        let evidence = format!("the encrypted tunnel to {name} is down: {fault}");
+        match &peer.sealing {
+            Some(sealing) => {
+                let to = SocketAddr::new(peer.vtep.ip(), sealing.port);
+                steps.caused("encryption", self.explain_loss(snapshot, evidence, name, to).await);
+            }
+            None => steps.failed("encryption", evidence, format!("run `weft status` on {name}")),
+        }
+    }
+
     /// Reports the quality of the encrypted tunnel to a peer, if it is up.
-    pub(super) fn tunnel_quality(&self, steps: &mut Steps, node: NodeId) {
+    fn tunnel_quality(&self, steps: &mut Steps, node: NodeId) {
         let tunnel = self.report.encryption.status();
         let Some(peer) = tunnel.peers.get(&node).filter(|peer| peer.fault.is_none()) else {
             return;

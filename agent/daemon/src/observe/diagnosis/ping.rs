@@ -109,7 +109,7 @@ impl Diagnosis {
 
         self.vxlan(steps, snapshot, node).await;
         if shared_networks(snapshot, node).any(|network| network.encrypted) {
-            self.tunnel_quality(steps, node);
+            self.encrypted_tunnel(steps, snapshot, node).await;
         }
     }
 

@@ -360,26 +360,10 @@ impl<'a> Trace<'a> {
         if !self.tunnels.insert(node) {
             return;
         }
-        if !network.encrypted {
-            return diagnosis.vxlan(&mut self.steps, snapshot, node).await;
-        }
-
-        diagnosis.tunnel_quality(&mut self.steps, node);
-        let peers = diagnosis.report.encryption().peers.into_iter();
-        let fault = peers.filter(|peer| peer.node_id == node).find_map(|peer| peer.fault);
-        let Some((fault, peer)) = fault.zip(snapshot.cluster.node(node)) else { return };
-
-        let name = peer.name.as_str();
-        let evidence = format!("the encrypted tunnel to {name} is down: {fault}");
-        match &peer.sealing {
-            Some(sealing) => {
-                let to = SocketAddr::new(peer.vtep.ip(), sealing.port);
-                let cause = diagnosis.explain_loss(snapshot, evidence, name, to).await;
-                self.steps.caused("encryption", cause);
-            }
-            None => {
-                self.steps.failed("encryption", evidence, format!("run `weft status` on {name}"))
-            }
+        if network.encrypted {
+            diagnosis.encrypted_tunnel(&mut self.steps, snapshot, node).await;
+        } else {
+            diagnosis.vxlan(&mut self.steps, snapshot, node).await;
         }
     }
 }

@@ -11,7 +11,8 @@ pub struct Event {
     pub number: u64,
     /// The time at which this host observed the change (RFC 3339).
     pub time: String,
-    /// The type of the object: `node`, `network`, `container`, `service`, `policy` or `finding`.
+    /// The type of the object: `node`, `address` (of a node), `network`, `container`, `service`,
+    /// `policy` or `finding`.
     pub kind: String,
     /// The name of the object, qualified with its network where necessary. For a finding, the
     /// finding ID.

@@ -23,7 +23,7 @@ use weft_api::{
     types::{Event, Finding},
 };
 use weft_control::cluster::{Cluster, Readiness};
-use weft_model::{CollectTree as _, EndpointId, Label, Liveness, NetworkId, NodeId};
+use weft_model::{CollectTree as _, EndpointId, Label, Liveness, NetworkId, Node, NodeId};
 
 use crate::{host::clock, observe::status::Report};
 
@@ -170,7 +170,25 @@ impl Change {
 }
 
 fn diff(before: &Cluster, after: &Cluster) -> Vec<Change> {
-    changes(&facts(before, after), &facts(after, before))
+    let mut events = changes(&facts(before, after), &facts(after, before));
+
+    for member in after.members() {
+        let Some((old, new)) = before.node(member.id).zip(member.node.as_ref()) else { continue };
+        if old.vtep != new.vtep || !old.public_ips().eq(new.public_ips()) {
+            let state = format!("{} (was {})", addresses(new), addresses(old));
+            events.push(Change::new("address", new.name.to_string(), &state));
+        }
+    }
+    events
+}
+
+/// Lists a node's underlay address, and then the public addresses that a NAT translates to it.
+fn addresses(node: &Node) -> String {
+    let mut text = node.vtep.to_string();
+    for ip in node.public_ips() {
+        text += &format!(", public {ip}");
+    }
+    text
 }
 
 /// Returns the name and state of each node, container and service in `cluster`. Skips the networks
@@ -267,6 +285,22 @@ mod tests {
         let silent = web().change(2, |member| member.liveness = Liveness::Suspect);
         assert_eq!(describe(web(), silent), ["node h2 not heard"]);
         assert_eq!(describe(cluster(), Builder::default().node(1)), ["node h2 removed"]);
+    }
+
+    #[test]
+    fn changed_public_address_becomes_an_event() {
+        let with_public = |last: u8| {
+            let builder = Builder::default().node(1).node(2).change_node(2, |node| {
+                node.vtep = "192.168.1.10".parse().unwrap();
+                node.public_addresses = vec![[203, 0, 113, last].into()];
+            });
+            builder.build()
+        };
+
+        let state = "192.168.1.10, public 203.0.113.8 (was 192.168.1.10, public 203.0.113.7)";
+        let event = Change::new("address", "h2".into(), state);
+        assert_eq!(diff(&with_public(7), &with_public(8)), [event]);
+        assert_eq!(diff(&with_public(7), &with_public(7)), []);
     }
 
     #[test]

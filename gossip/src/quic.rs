@@ -29,6 +29,7 @@ mod gate;
 mod catch_up;
 mod link;
 mod enrolment;
+mod carried_request;
 mod request;
 mod own;
 mod instance;
@@ -80,7 +81,7 @@ use trust::Trust;
 
 pub use clock::Clock;
 pub use enrolment::{Admission, Admit};
-pub use join::{Admittance, Attempt, Attempts, Join, JoinError};
+pub use join::{Admittance, Attempt, Attempts, CarriedJoin, Join, JoinError};
 pub use refusal::{Failure, FailureReason};
 pub use relay::{RELAYED_BYTES, RelayPath};
 pub use request::{Read, Reading};

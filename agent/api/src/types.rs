@@ -46,7 +46,10 @@ pub use self::flows::{
     FLOW_HISTORY, Flow, FlowEnd, FlowEndKind, FlowGap, FlowGapReason, FlowReport, FlowVerdict,
     Queries,
 };
-pub use self::members::{AdmitNode, BlockNode, ConnectPeer, MemberState, MemberStatus, RenameNode};
+pub use self::members::{
+    AdmitNode, BlockNode, ConnectName, ConnectPeer, ConnectedName, JoinRequest, JoinResponse,
+    MemberState, MemberStatus, RenameNode,
+};
 pub use self::notes::Note;
 pub use self::policies::{PolicyFields, PolicyStatus};
 pub use self::project::{ProjectContainer, ProjectOnHost};

@@ -2,6 +2,9 @@
 //!
 //! A [`Plan`] checks the host's address before any packet is sent, and decides which address the
 //! agent will advertise.
+//!
+//! A host always tries to reach the issuer first, because that proves its address and shows the
+//! issuer any NAT between them. Only if it gets no response does `weft node add` carry the request.
 
 mod route;
 
@@ -12,14 +15,14 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use time::OffsetDateTime;
 use tokio::{runtime, task::spawn_blocking};
 use weft_gossip::{
     identity::{Identity, Token, refuse_existing},
-    quic::{Admittance, Attempt, FailureReason, Join, JoinError},
+    quic::{Admittance, Attempt, CarriedJoin, FailureReason, Join, JoinError},
 };
-use weft_model::{Family, Label};
+use weft_model::{Family, Label, is_public};
 use weft_vxlan::Namespace;
 
 use self::route::Route;
@@ -31,6 +34,8 @@ use crate::{
 
 /// The timeout for the whole join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for a join that can be carried instead. QUIC sends three handshakes in this time.
+const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A join from an address that the agent will accept.
 #[derive(Debug)]
@@ -51,9 +56,26 @@ pub struct Plan {
 #[derive(Debug)]
 pub struct Joined {
     pub identity: Identity,
-    /// The address from which this host reached the issuer, if the agent must advertise it instead
+    /// Whether the request was carried, so that the issuer must dial this host.
+    pub was_carried: bool,
+    /// The address of this host's route to the issuer, if the agent must advertise it instead
     /// of the detected one. The caller stores it.
     pub routed_address: Option<IpAddr>,
+}
+
+/// Carries a certificate request to the issuer, which will dial this host at the given address.
+/// Returns the issuer's response, or the reason for its refusal.
+pub type Carry<'a> =
+    &'a mut dyn FnMut(String, SocketAddr) -> anyhow::Result<Result<String, String>>;
+
+/// Returns the address at which a host on another network can dial this host's agent.
+///
+/// # Errors
+///
+/// Fails if the agent would refuse its address.
+pub fn dial_address(config: &Config) -> anyhow::Result<SocketAddr> {
+    let (address, selection) = underlay_address::expected(config, None, &Namespace::current()?)?;
+    Ok(SocketAddr::new(selection.public.unwrap_or(selection.ip), address.port()))
 }
 
 impl Plan {
@@ -96,8 +118,7 @@ impl Plan {
     /// Returns the configuration with the address and port that the agent will use if the first
     /// usable seed admits this host.
     pub fn expected_config(&self) -> Config {
-        let routed = self.usable_seeds().next().and_then(|seed| self.routed_address(seed));
-        let ip = routed.unwrap_or(self.selection.ip);
+        let ip = self.first_routed_address().unwrap_or(self.selection.ip);
         Config {
             advertise: Some(Selector::Address(ip)),
             listen: Some(SocketAddr::new(ip, self.port)),
@@ -112,7 +133,68 @@ impl Plan {
     ///
     /// Fails if no seed admits this host. The error starts with the cause, if the addresses show it.
     pub async fn join(&self, name: Label) -> anyhow::Result<Joined> {
-        let request = self.request(name);
+        const ADVICE: &str = "If the issuer is behind NAT, run `weft node add root@HOST` on it \
+                              instead, which needs no port forwarding";
+        self.connect(name, JOIN_TIMEOUT).await?.map_err(|error| self.explain(error, ADVICE))
+    }
+
+    /// Joins like [`Self::join`]. If the issuer does not respond but may be able to dial this host,
+    /// passes the request to `carry`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the issuer refuses this host, or if neither is likely to reach the other.
+    pub async fn join_or_carry(&self, name: Label, carry: Carry<'_>) -> anyhow::Result<Joined> {
+        let routed_address = self.first_routed_address();
+        let ip = routed_address.or(self.selection.public).unwrap_or(self.selection.ip);
+        let can_be_dialled = self.can_be_dialled_at(ip);
+
+        let limit = if can_be_dialled { FIRST_TRY_TIMEOUT } else { JOIN_TIMEOUT };
+        let error = match self.connect(name.clone(), limit).await? {
+            Ok(joined) => return Ok(joined),
+            Err(error) => error,
+        };
+        if !can_be_dialled || !self.has_missed_issuer(&error) {
+            let advice = format!(
+                "This host's address {ip} is private; if the issuer is behind NAT, repeat the \
+                 command with --advertise and the address at which the issuer can reach this host"
+            );
+            return Err(self.explain(error, &advice));
+        }
+
+        let mut join = self.request(name, limit);
+        if let Some(routed) = routed_address {
+            join.addresses = vec![routed];
+        }
+        let carried = CarriedJoin::begin(join)?;
+        match carry(carried.request(), SocketAddr::new(ip, self.port))? {
+            Ok(response) => Ok(Joined {
+                identity: carried.finish(&response)?,
+                was_carried: true,
+                routed_address,
+            }),
+            Err(reason) => {
+                carried.abandon()?;
+                bail!("the issuer refused the join: {reason}")
+            }
+        }
+    }
+
+    /// Returns whether the issuer may be able to dial `ip`. A private address counts only if the
+    /// operator has chosen it and the issuer's is private too. Otherwise this host is probably behind
+    /// NAT, and a carried request would hide its public address from the check for plain networks.
+    fn can_be_dialled_at(&self, ip: IpAddr) -> bool {
+        let is_issuer_public = self.token.seeds.first().is_some_and(|seed| is_public(seed.ip()));
+        is_public(ip) || (self.is_chosen && !is_issuer_public)
+    }
+
+    /// Joins over a connection to a seed. The outer error means that the attempt could not start.
+    async fn connect(
+        &self,
+        name: Label,
+        limit: Duration,
+    ) -> anyhow::Result<Result<Joined, JoinError>> {
+        let request = self.request(name, limit);
 
         // Give the join a runtime of its own, whose end closes the sockets. QUIC would otherwise
         // hold the agent's port for seconds, while the caller starts the agent.
@@ -121,18 +203,15 @@ impl Plan {
             runtime.map(|runtime| runtime.block_on(request.run()))
         });
 
-        match outcome.await?.context("cannot start the join")? {
-            Ok(Admittance { identity, seed }) => {
-                Ok(Joined { identity, routed_address: self.routed_address(seed) })
-            }
-            Err(error) => match self.cause(&error) {
-                Some(cause) => Err(anyhow::Error::from(error).context(cause)),
-                None => Err(error.into()),
-            },
-        }
+        let outcome = outcome.await?.context("cannot start the join")?;
+        Ok(outcome.map(|Admittance { identity, seed }| Joined {
+            identity,
+            was_carried: false,
+            routed_address: self.routed_address(seed),
+        }))
     }
 
-    fn request(&self, name: Label) -> Join {
+    fn request(&self, name: Label, limit: Duration) -> Join {
         // Send from a chosen address, so that the join proves that address. Otherwise let the
         // kernel choose one for each seed.
         let has_selector = self.selection.selector.is_some();
@@ -147,7 +226,7 @@ impl Plan {
             addresses: [self.selection.ip].into_iter().chain(self.selection.public).collect(),
             routed_addresses: self.usable_seeds().filter_map(routed).collect(),
             now: OffsetDateTime::now_utc(),
-            limit: JOIN_TIMEOUT,
+            limit,
         }
     }
 
@@ -169,6 +248,43 @@ impl Plan {
     fn routed_address(&self, seed: SocketAddr) -> Option<IpAddr> {
         let route = self.routes.get(&seed)?;
         (!self.is_chosen && route.avoids_selection).then_some(route.source.ip)
+    }
+
+    fn first_routed_address(&self) -> Option<IpAddr> {
+        self.routed_address(self.usable_seeds().next()?)
+    }
+
+    /// Returns whether the issuer that created the token has not responded. Another issuer among
+    /// the seeds does not count, because it does not know the token.
+    fn has_missed_issuer(&self, error: &JoinError) -> bool {
+        let JoinError::Refused { attempts, .. } = error else { return false };
+        let issuer = self.token.seeds.first();
+
+        let is_silent = |attempt: &Attempt| {
+            Some(&attempt.seed) == issuer
+                && matches!(
+                    attempt.failure.reason,
+                    FailureReason::Timeout | FailureReason::Unreachable
+                )
+        };
+        let is_verdict = |attempt: &Attempt| {
+            has_reached_issuer(attempt) && attempt.failure.reason != FailureReason::TokenUnknown
+        };
+        attempts.0.iter().any(is_silent) && !attempts.0.iter().any(is_verdict)
+    }
+
+    /// Returns the error of a failed join. If the issuer has not responded, it ends with `advice`.
+    fn explain(&self, error: JoinError, advice: &str) -> anyhow::Error {
+        let cause = self.cause(&error);
+        let error = if self.has_missed_issuer(&error) {
+            anyhow!("{error}. {advice}")
+        } else {
+            error.into()
+        };
+        match cause {
+            Some(cause) => error.context(cause),
+            None => error,
+        }
     }
 
     /// Explains why no issuer responded, if its address or the route to it shows the reason.

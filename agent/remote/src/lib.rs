@@ -162,22 +162,6 @@ impl Shell {
         script.result(code, output)
     }
 
-    /// Like [`run`](Self::run), but opens a connection for this script alone and closes it
-    /// afterwards.
-    pub fn run_once(
-        &self,
-        script: &Script,
-        arguments: &[&str],
-        input: &[u8],
-    ) -> anyhow::Result<Vec<u8>> {
-        let mut child = self.spawn(script, arguments)?;
-        // Ignore write errors: if ssh exits early, it has already printed the reason.
-        let _ = child.stdin.take().expect("stdin is piped").write_all(input);
-        let output = script.finish(child);
-        self.login.borrow_mut().log.finish();
-        output
-    }
-
     /// Starts `script` in a process of its own, with pipes as its standard input and output.
     pub fn spawn(&self, script: &Script, arguments: &[&str]) -> anyhow::Result<Child> {
         self.start(&script.command(arguments))
@@ -232,6 +216,12 @@ impl Script {
     pub fn finish(&self, child: Child) -> anyhow::Result<Vec<u8>> {
         let ended = child.wait_with_output().context("cannot wait for the shell to exit")?;
         self.result(ended.status.code(), ended.stdout)
+    }
+
+    /// Like [`finish`](Self::finish), for a caller that has read the standard output itself.
+    pub fn finish_with(&self, mut child: Child, output: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+        let status = child.wait().context("cannot wait for the shell to exit")?;
+        self.result(status.code(), output)
     }
 
     fn command(&self, arguments: &[&str]) -> String {

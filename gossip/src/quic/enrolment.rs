@@ -13,12 +13,15 @@ use tokio::{sync::watch, time::Instant};
 use weft_model::{Label, NodeId};
 
 use super::{
+    clock::Clock,
     refusal::PeerRefusal,
     request::{Admitted, Request, Response},
 };
 use crate::{
-    Roster,
-    identity::{Certificate, ConsumeError, Identity, Issuer, PublicKey, TokenId, Validity},
+    Entry, Roster,
+    identity::{
+        Certificate, ConsumeError, Identity, Issuer, PublicKey, Subject, TokenId, Validity,
+    },
 };
 
 /// The callbacks and settings with which an issuer admits nodes.
@@ -82,9 +85,54 @@ impl Enrolment {
         self.identity.borrow().issuer().cloned().ok_or(PeerRefusal::NotIssuer)
     }
 
+    /// Verifies that a joining node's `certificate` proves knowledge of a usable token, and returns
+    /// that token. On a join connection, the TLS handshake does this.
+    pub(super) fn verify_token(
+        &self,
+        certificate: &Certificate,
+        now: OffsetDateTime,
+    ) -> Result<TokenId, PeerRefusal> {
+        let Subject::Joiner { token, proof } = certificate.subject() else {
+            return Err(PeerRefusal::NotOfThisKind);
+        };
+        let key = certificate.public_key();
+        self.issuer()?.tokens.tokens().judge(*token, &key, proof, now)?;
+
+        if self.revoked.borrow().contains(&key.node_id()) {
+            return Err(PeerRefusal::Revoked(key.node_id()));
+        }
+        Ok(*token)
+    }
+
+    /// Admits a node as [`Self::admit`] does, and adds it to the member list.
+    pub(super) async fn enrol(
+        self: Arc<Self>,
+        request: Request,
+        token: TokenId,
+        key: PublicKey,
+        clock: &Clock,
+    ) -> Result<Certificate, PeerRefusal> {
+        let gossip = self.roster.attached().await;
+        let entry = Entry::Member { node: key.node_id(), name: request.name.clone(), revision: 0 };
+
+        let now = clock.now();
+        let enrolment = Arc::clone(&self);
+        let certificate =
+            tokio::task::spawn_blocking(move || enrolment.admit(&request, token, &key, now))
+                .await
+                .map_err(|_| PeerRefusal::Busy)??;
+
+        // Add the node to the member list at once, because its certificate may expire before its
+        // agent first starts. The entry also tells the other issuers that the name is taken.
+        if let Ok(issuer) = self.issuer() {
+            gossip.decide(issuer.authority.list(&entry)).await.map_err(|_| PeerRefusal::Busy)?;
+        }
+        Ok(certificate)
+    }
+
     /// Issues a certificate for `key`, whose holder has proved knowledge of the secret of `token`.
     /// The token use is persisted before this function returns.
-    pub(super) fn admit(
+    fn admit(
         &self,
         request: &Request,
         token: TokenId,
@@ -181,13 +229,17 @@ impl Enrolment {
     }
 
     pub(super) fn response(&self, certificate: &Certificate) -> Response {
+        Response::Admitted(Box::new(self.admitted(certificate)))
+    }
+
+    pub(super) fn admitted(&self, certificate: &Certificate) -> Admitted {
         let identity = self.identity.borrow().clone();
-        Response::Admitted(Box::new(Admitted {
+        Admitted {
             cluster: identity.cluster(),
             certificate: certificate.to_pem(),
             authority: identity.authorities().map(Certificate::to_pem).collect(),
             seeds: (self.admission.seeds)(),
-        }))
+        }
     }
 }
 

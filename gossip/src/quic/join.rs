@@ -1,3 +1,4 @@
+mod carried;
 mod endpoints;
 
 use std::{
@@ -15,6 +16,7 @@ use time::OffsetDateTime;
 use tokio::{sync::watch, time::Instant};
 use weft_model::Label;
 
+pub use self::carried::CarriedJoin;
 use self::endpoints::Endpoints;
 use super::{
     connection::SERVER_NAME,
@@ -150,7 +152,15 @@ impl Join {
             tokio::time::timeout(limit, self.request_certificate(&endpoint, seed, pending)).await;
         match response {
             Ok(Ok(admitted)) => {
-                self.accept(admitted, seed, pending).map_err(|refusal| Failure::from(&refusal))
+                let mut membership =
+                    self.accept(admitted, pending).map_err(|refusal| Failure::from(&refusal))?;
+                // Of the token's seeds, add only the one that worked. The token may list several
+                // addresses of the issuer, and version 0.1 would mistake connections to two of them
+                // for a cloned identity.
+                if !membership.seeds.contains(&seed) {
+                    membership.seeds.push(seed);
+                }
+                Ok(membership)
             }
             Ok(Err(failure)) if failure.reason == FailureReason::Timeout => {
                 Err(Failure::timeout(begun.elapsed()))
@@ -183,18 +193,15 @@ impl Join {
             Some(routed) => vec![*routed],
             None => self.addresses.clone(),
         };
-        let request =
-            Request { name: self.name.clone(), clock: self.now.unix_timestamp(), addresses };
-        request::enrol(&connection, &request).await
+        request::enrol(&connection, &self.request(addresses)).await
+    }
+
+    fn request(&self, addresses: Vec<IpAddr>) -> Request {
+        Request { name: self.name.clone(), clock: self.now.unix_timestamp(), addresses }
     }
 
     /// Verifies the issuer's response against the token's CA fingerprint and the local key.
-    fn accept(
-        &self,
-        admitted: Admitted,
-        seed: SocketAddr,
-        pending: &PendingKey,
-    ) -> Result<Membership, PeerRefusal> {
+    fn accept(&self, admitted: Admitted, pending: &PendingKey) -> Result<Membership, PeerRefusal> {
         let authorities = Certificate::all_from_pem(admitted.authority.as_bytes())?;
         let ca = &authorities[0];
         let certificate = Certificate::from_pem(admitted.certificate.as_bytes())?;
@@ -209,20 +216,13 @@ impl Join {
             return Err(PeerRefusal::ForeignKey { claimed: node, actual: own });
         }
 
-        let mut seeds = admitted.seeds;
-        // Of the token's seeds, add only the one that worked. The token may list several
-        // addresses of the issuer, and version 0.1 would mistake connections to two of them for
-        // a cloned identity.
-        if !seeds.contains(&seed) {
-            seeds.push(seed);
-        }
         Ok(Membership {
             cluster: self.token.cluster,
             name: self.name.clone(),
             key: pending.key.clone(),
             certificate,
             authorities,
-            seeds,
+            seeds: admitted.seeds,
         })
     }
 }
@@ -267,6 +267,8 @@ impl fmt::Display for Attempts {
 pub enum JoinError {
     #[error("failed to join cluster {} with token {}: {attempts}", token.cluster, token.id)]
     Refused { token: Box<Token>, attempts: Attempts },
+    #[error("the issuer's response is invalid: {0}")]
+    InvalidResponse(String),
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }

@@ -1,4 +1,4 @@
-//! The issuer's side of a join connection.
+//! The issuer's side of a join.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -6,15 +6,44 @@ use quinn::{Connection, RecvStream, SendStream, VarInt};
 use weft_model::Label;
 
 use super::{
+    QuicCarrier, carried_request,
     context::Context,
     event::Event,
     refusal::{Failure, PeerRefusal},
     request::{MAX_REQUEST_BYTES, REQUEST_TIMEOUT, Request, Response, read_json, write_json},
 };
-use crate::{
-    Entry,
-    identity::{Certificate, PublicKey, TokenId},
-};
+use crate::identity::{Certificate, PublicKey, TokenId};
+
+impl QuicCarrier {
+    /// Admits the node that made the `request` of a [`CarriedJoin`](super::CarriedJoin), and returns
+    /// the response. `address` is where this issuer will dial the node. It counts as the source
+    /// address of a join connection does.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as a join over a connection.
+    pub async fn admit_carried(
+        &self,
+        request: &str,
+        address: SocketAddr,
+    ) -> Result<String, Failure> {
+        self.decide_carried(request, address).await.map_err(|refusal| Failure::from(&refusal))
+    }
+
+    async fn decide_carried(&self, text: &str, address: SocketAddr) -> Result<String, PeerRefusal> {
+        let enrolment = self.enrolment.clone().ok_or(PeerRefusal::NotIssuer)?;
+        let (mut request, presented) = carried_request::decode(text)?;
+        let token = enrolment.verify_token(&presented, self.clock.now())?;
+        request.addresses.push(address.ip());
+
+        let key = presented.public_key();
+        let name = request.name.clone();
+        let certificate = enrolment.clone().enrol(request, token, key, &self.clock).await?;
+        tracing::info!(node = %key.node_id(), %name, %address, %token, "node joined the cluster");
+
+        let admitted = enrolment.admitted(&certificate);
+        Ok(serde_json::to_string(&admitted).expect("a response serialises to JSON"))
+    }
+}
 
 /// Serves a join connection, which is limited to a single certificate request.
 pub(super) async fn serve(
@@ -62,22 +91,9 @@ async fn decide_join(
     // A node behind a NAT does not know the address at which its peers will reach it.
     request.addresses.push(source.ip());
     let enrolment = context.enrolment.clone().ok_or(PeerRefusal::NotIssuer)?;
-    let gossip = context.gate.roster.attached().await;
 
-    let now = context.clock.now();
     let name = request.name.clone();
-    let certificate =
-        tokio::task::spawn_blocking(move || enrolment.admit(&request, token, &key, now))
-            .await
-            .map_err(|_| PeerRefusal::Busy)??;
-
-    // Add the node to the member list at once, because its certificate may expire before its agent
-    // first starts. The entry also tells the other issuers that the name is taken.
-    let issuer = context.identity.borrow().issuer().cloned();
-    if let Some(issuer) = issuer {
-        let entry = Entry::Member { node: key.node_id(), name: name.clone(), revision: 0 };
-        gossip.decide(issuer.authority.list(&entry)).await.map_err(|_| PeerRefusal::Busy)?;
-    }
+    let certificate = enrolment.enrol(request, token, key, &context.clock).await?;
     Ok((name, certificate))
 }
 

@@ -12,7 +12,7 @@ use crate::cluster::{Agent, Cluster, TIMEOUT};
 fn attempts(error: JoinError) -> Vec<Attempt> {
     match error {
         JoinError::Refused { attempts, .. } => attempts.0,
-        JoinError::Identity(error) => panic!("{error}"),
+        error => panic!("{error}"),
     }
 }
 

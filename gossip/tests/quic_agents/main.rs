@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod addresses;
+mod carried_join;
 mod carrier;
 mod cluster;
 mod failure;

@@ -77,7 +77,7 @@ fn impossible_join_names_its_cause_and_keeps_the_token() -> anyhow::Result<()> {
     host.weft(&join)?.refused(1, &["no route to the issuer"])?;
 
     host.sh("ip route add default via 203.0.113.254")?;
-    let error = host.weft(&join)?.refused(1, &["behind NAT", "firewall"])?;
+    let error = host.weft(&join)?.refused(1, &["behind NAT", "firewall", "`weft node add "])?;
     ensure!(error.find("behind NAT") < error.find("firewall"), "{error}");
 
     host.sh(&format!("ip addr flush dev eth0; ip addr add {}/24 dev eth0", host.address()))?;

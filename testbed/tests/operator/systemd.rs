@@ -1,6 +1,7 @@
 //! Runs the binary under the shipped unit on systemd hosts. Run with `make test-systemd`.
 
 mod full_disk;
+mod home;
 mod logins;
 mod node_upgrade;
 mod process_unit;
@@ -10,7 +11,7 @@ mod upgrade_guide;
 use std::{env, fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Lab, Machine, eventually};
+use weft_testbed::{Lab, Machine, eventually, previous_release};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -69,6 +70,7 @@ fn up_joins_through_a_stateless_firewall_and_waits_for_a_member() -> anyhow::Res
     let up =
         format!("echo {} | weft up --open-firewall --token-file -", one.sh("weft token create")?);
     two.exec(&["sh", "-c", &up])?.refused(1, &["has joined", "10.19.0.2", "`advertise`"])?;
+    two.exec(&["weft", "up"])?.refused(1, &["has joined", "10.19.0.2", "`advertise`"])?;
 
     // The remedy works, and the agent can open the ports under its unit.
     two.sh(&format!(
@@ -79,6 +81,10 @@ fn up_joins_through_a_stateless_firewall_and_waits_for_a_member() -> anyhow::Res
     eventually(Duration::from_mins(1), "h2 reaches h1", || {
         two.sh("weft nodes | grep 'h1 .*alive'")
     })?;
+
+    // A host that has met the cluster starts without it.
+    one.sh("systemctl stop weft")?;
+    two.sh("systemctl stop weft; weft up")?;
     lab.finish();
     Ok(())
 }
@@ -237,6 +243,29 @@ fn node_add_handles_sudo_banners_and_other_clusters() -> anyhow::Result<()> {
     }
     let tokens = one.sh("weft token ls --format json")?;
     ensure!(tokens == "[]", "unused tokens remain: {tokens}");
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a systemd image: run `make test-systemd`"]
+fn node_add_keeps_a_packaged_previous_release() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let copy = format!("cp {} {}/previous", previous_release()?.display(), given(&lab)?.display());
+    lab.host(1).sh(&copy)?;
+    let machines = boot(&lab)?;
+    let [one, two] = &machines[..] else { unreachable!() };
+    two.accept_ssh_from(one)?;
+    one.sh("./weft install; weft up")?;
+    two.sh("./previous install --prefix /usr")?;
+
+    one.sh("nft 'add table inet closed
+        add chain inet closed input { type filter hook input priority 0; }
+        add rule inet closed input udp dport 6790 drop'")?;
+    one.exec(&["weft", "node", "add", "h2"])?.refused(1, &["upgrade its weft package"])?;
+
+    one.sh("nft delete table inet closed; weft node add h2")?;
+    two.sh("cmp previous /usr/bin/weft; test ! -e /usr/local/bin/weft")?;
     lab.finish();
     Ok(())
 }

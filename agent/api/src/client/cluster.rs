@@ -2,8 +2,9 @@
 
 use super::{Client, ClientError, route::Route};
 use crate::types::{
-    AdmitNode, AuthorityStatus, BlockNode, ConnectPeer, CreateToken, CreatedToken, IssuerRequest,
-    IssuerStatus, MemberStatus, NodeStatus, RenameNode, TokenStatus,
+    AdmitNode, AuthorityStatus, BlockNode, ConnectName, ConnectPeer, ConnectedName, CreateToken,
+    CreatedToken, IssuerRequest, IssuerStatus, JoinRequest, JoinResponse, MemberStatus, NodeStatus,
+    RenameNode, TokenStatus,
 };
 
 impl Client {
@@ -24,12 +25,20 @@ impl Client {
         self.post("/v1/members", request).await
     }
 
+    pub async fn admit_join(&self, request: &JoinRequest) -> Result<JoinResponse, ClientError> {
+        self.post("/v1/joins", request).await
+    }
+
     pub async fn rename_node(&self, node: &str, request: &RenameNode) -> Result<(), ClientError> {
         self.post(&Route::new("members").join(node).join("name"), request).await
     }
 
     pub async fn connect_peer(&self, request: &ConnectPeer) -> Result<(), ClientError> {
         self.post("/v1/peers", request).await
+    }
+
+    pub async fn connect_name(&self, request: &ConnectName) -> Result<ConnectedName, ClientError> {
+        self.post("/v1/peer-names", request).await
     }
 
     pub async fn block_node(&self, request: &BlockNode) -> Result<(), ClientError> {

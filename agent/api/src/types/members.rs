@@ -47,6 +47,23 @@ pub struct AdmitNode {
     pub id: NodeId,
 }
 
+/// The body of `POST /v1/joins`: the join of a host that cannot reach the issuer.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct JoinRequest {
+    /// The host's signed certificate request, with its proof of a join token.
+    pub request: String,
+    /// The address and port at which the issuer will dial the host's agent.
+    pub address: SocketAddr,
+}
+
+/// The response to `POST /v1/joins`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct JoinResponse {
+    /// The certificates and seeds for the joining host.
+    pub response: String,
+}
+
 /// The body of `POST /v1/blocks`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -60,6 +77,21 @@ pub struct BlockNode {
 #[serde(deny_unknown_fields)]
 pub struct RenameNode {
     pub name: Label,
+}
+
+/// The body of `POST /v1/peer-names`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConnectName {
+    /// The DNS name of another member, as `NAME` or `NAME:PORT`.
+    pub name: String,
+}
+
+/// The result of `POST /v1/peer-names`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct ConnectedName {
+    /// The address of the name at which a member is connected.
+    pub address: SocketAddr,
 }
 
 /// The body of `POST /v1/peers`.

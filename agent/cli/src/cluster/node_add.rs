@@ -1,3 +1,5 @@
+mod dialogue;
+
 use std::{env, fs, io::Write, time::Duration};
 
 use anyhow::{Context as _, ensure};
@@ -9,6 +11,7 @@ use weft_model::{Chain, ClusterId, Label};
 use weft_remote::{Destinations, Script, Shell, Ssh};
 use weft_terminal::output::{self, Output};
 
+use self::dialogue::Dialogue;
 use crate::setup::up::open_firewall::print_member_rules;
 use crate::{Client, client::ClientError};
 
@@ -17,6 +20,9 @@ use crate::{Client, client::ClientError};
 /// Installs this binary on each host, joins the host to the cluster, starts its agent and waits
 /// until it is reachable. A host that has the weft package keeps that version. A host that belongs
 /// to another cluster is not changed. If a host fails, the command continues with the others.
+///
+/// If this host is behind NAT, it needs no port forwarding. The join then goes over SSH, and this host
+/// connects to the new host's public address.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft node add root@192.0.2.12 admin@192.0.2.13
@@ -67,6 +73,11 @@ const SCRIPT: Script = Script {
             "it has no `ip` command; install the iproute2 package on it (iproute on RHEL), then \
              add it again",
         ),
+        (
+            82,
+            "see the output above; if it cannot reach this host, upgrade its weft package, which \
+             is too old to join over SSH",
+        ),
     ],
 };
 
@@ -84,7 +95,7 @@ impl Add {
         let mut added = Vec::new();
         let mut failed = Vec::new();
         for (target, shell) in self.targets.iter().zip(shells) {
-            match self.add(target, &shell, agent, out).await {
+            match self.add(target, shell, agent, out).await {
                 Ok(node) => added.push(node),
                 // Stop if the local agent has failed, because that would repeat for every host.
                 Err(error) if self.targets.len() == 1 || error.is::<ClientError>() => {
@@ -118,7 +129,7 @@ impl Add {
     async fn add(
         &self,
         target: &str,
-        shell: &Shell,
+        shell: Shell,
         agent: &Client,
         out: &mut impl Write,
     ) -> anyhow::Result<NodeStatus> {
@@ -130,9 +141,9 @@ impl Add {
 
         writeln!(out, "{target}: copying weft, {} MB", binary.len() / 1_000_000)?;
         let input = [token.token.as_bytes(), b"\n", &binary].concat();
-        let arguments = self.arguments(status.cluster);
+        let arguments = self.arguments(status.cluster, binary.len());
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-        let stdout = shell.run_once(&SCRIPT, &arguments, &input);
+        let stdout = run_script(shell, &arguments, &input, Dialogue { target, agent }).await;
         // Revoke the token in case the host did not use it. Ignore the error that a used token
         // causes.
         let _ = agent.remove_token(&token.id).await;
@@ -150,8 +161,9 @@ impl Add {
     }
 
     /// Returns the arguments of the setup script.
-    fn arguments(&self, cluster: ClusterId) -> Vec<String> {
-        let mut arguments = vec![cluster.to_string(), env::consts::ARCH.to_owned()];
+    fn arguments(&self, cluster: ClusterId, binary_bytes: usize) -> Vec<String> {
+        let mut arguments =
+            vec![cluster.to_string(), env::consts::ARCH.to_owned(), binary_bytes.to_string()];
         if let Some(name) = &self.name {
             arguments.extend(["--name".to_owned(), name.to_string()]);
         }
@@ -162,6 +174,25 @@ impl Add {
             arguments.push("--open-firewall".to_owned());
         }
         arguments
+    }
+}
+
+/// Runs the setup script, and returns its output apart from that of `weft up`. Consumes `shell`,
+/// because only its end ensures that SSH's own errors have been printed.
+async fn run_script(
+    shell: Shell,
+    arguments: &[&str],
+    input: &[u8],
+    dialogue: Dialogue<'_>,
+) -> anyhow::Result<Vec<u8>> {
+    let mut child = shell.spawn(&SCRIPT, arguments)?;
+    match dialogue.run(&mut child, input).await {
+        Ok(output) => SCRIPT.finish_with(child, output),
+        Err(error) => {
+            // The script ends by itself, because its input and output are closed.
+            let _ = child.wait();
+            Err(error)
+        }
     }
 }
 

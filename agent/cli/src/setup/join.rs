@@ -19,6 +19,7 @@ use weft_model::Label;
 use weft_terminal::output::{self, Output};
 use weft_vxlan::UnderlayError;
 
+use super::over_ssh::{Answer, Message};
 use crate::read_input;
 
 /// Join a cluster without starting the agent (see `weft up`)
@@ -115,24 +116,47 @@ impl Join {
 impl CheckedJoin {
     /// Joins the cluster, and prints the cluster and node IDs.
     pub(crate) async fn join(self, out: &mut impl Write) -> anyhow::Result<()> {
-        let joining = self.plan.join(self.name);
-        let Joined { identity, routed_address } =
-            progress::show("joining the cluster", joining).await?;
+        let joining = self.plan.join(self.name.clone());
+        let joined = progress::show("joining the cluster", joining).await?;
 
-        let routed = routed_address.map(|ip| {
+        self.save_address(&joined)?;
+        let identity = &joined.identity;
+        writeln!(out, "cluster {}", identity.cluster())?;
+        writeln!(out, "node {} ({})", identity.name(), identity.node())?;
+        show_routed_address(&joined, out)
+    }
+
+    /// Joins the cluster for `weft node add`, which carries the request if the issuer does not
+    /// respond.
+    pub(crate) async fn join_over_ssh(self, out: &mut Output<'_>) -> anyhow::Result<Joined> {
+        let mut carry = |request, address| {
+            Message::Join { request, address }.send(out.verbatim())?;
+            Ok(match Answer::receive()? {
+                Answer::Admitted(response) => Ok(response),
+                Answer::Refused(reason) => Err(reason),
+            })
+        };
+        let joined = self.plan.join_or_carry(self.name.clone(), &mut carry).await?;
+
+        self.save_address(&joined)?;
+        show_routed_address(&joined, out)?;
+        Ok(joined)
+    }
+
+    fn save_address(&self, joined: &Joined) -> anyhow::Result<()> {
+        let routed = joined.routed_address.map(|ip| {
             let option = AdvertiseOption { selector: Selector::Address(ip), port: None };
             (option, Advertise { ip, port: None })
         });
-        save_underlay(self.advertise.or(routed), &self.state_dir)?;
-
-        writeln!(out, "cluster {}", identity.cluster())?;
-        writeln!(out, "node {} ({})", identity.name(), identity.node())?;
-        if let Some(ip) = routed_address {
-            // Keep the first word, because `node_add.sh` matches it.
-            writeln!(out, "Advertising {ip}, from which this host reaches the issuer.")?;
-        }
-        Ok(())
+        save_underlay(self.advertise.or(routed), &self.state_dir)
     }
+}
+
+fn show_routed_address(joined: &Joined, out: &mut impl Write) -> anyhow::Result<()> {
+    if let Some(ip) = joined.routed_address {
+        writeln!(out, "Advertising {ip}, the address of this host's route to the issuer.")?;
+    }
+    Ok(())
 }
 
 impl FromStr for TokenArgument {

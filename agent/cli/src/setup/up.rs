@@ -12,8 +12,8 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::json;
 use tokio::time::{self, Instant};
-use weft_api::{client::ClientError, progress, types::Status};
-use weft_host::{config::Config, open_ports, state_files};
+use weft_api::{client::ClientError, types::Status};
+use weft_host::{config::Config, join::dial_address, open_ports, state_files};
 use weft_shell::command;
 use weft_terminal::output::Output;
 
@@ -21,6 +21,7 @@ use super::{
     init::Init,
     install::SYSTEMD,
     join::{Join, NodeOptions},
+    over_ssh::Message,
     redundancy,
 };
 use crate::Client;
@@ -29,9 +30,9 @@ use crate::Client;
 ///
 /// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
 /// other hosts with `weft node add HOST`, or join each with a token if there is no SSH access. If this
-/// host is already in a cluster, the command leaves its membership alone. After a join, it fails
-/// unless a member responds within 30 s. If Docker is running, it waits for Docker to add the
-/// cluster's networks, and warns if that times out.
+/// host is already in a cluster, the command leaves its membership alone. Until a host that has joined
+/// reaches a member, the command waits 30 s for one and then fails. If Docker is running, it waits for
+/// Docker to add the cluster's networks, and warns if that times out.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   h1# weft up --open-firewall
@@ -45,8 +46,23 @@ pub(crate) struct Up {
     /// The agent opens them again after a reboot
     #[arg(long)]
     open_firewall: bool,
+    /// Exchange messages with `weft node add` on standard input and output
+    #[arg(long, hide = true)]
+    over_ssh: bool,
     #[command(flatten)]
     node: NodeOptions,
+}
+
+/// The way in which this host has come to be in a cluster.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Entry {
+    /// It was a member before this command.
+    Earlier,
+    Created,
+    /// It has reached an issuer.
+    Joined,
+    /// It could not reach the issuer, so its request went over SSH.
+    Carried,
 }
 
 /// The hint for a cluster that has several hosts, but no network yet.
@@ -65,29 +81,43 @@ impl Up {
         }
 
         let state_dir = self.node.state_dir.clone();
-        let was_member = state_dir.join("identity").is_dir();
-        let is_joining = !was_member && self.token_file.is_some();
+        let is_over_ssh = self.over_ssh;
         let firewall_flag = self.open_firewall.then_some("--open-firewall");
         let mut firewall_config = None;
         if self.open_firewall {
             firewall_config = Some(Config { state_dir: state_dir.clone(), ..Config::load(None)? });
         }
-        self.prepare_host(was_member, firewall_config.as_ref(), out).await?;
+        let entry = self.prepare_host(firewall_config.as_ref(), out).await?;
 
         if !was_running {
             start_agent()?;
         }
         let status = wait_for_agent(agent).await?;
-        if is_joining {
-            let contact = first_contact::wait(agent, &status.node);
-            progress::show("waiting for a member", contact).await?;
+
+        let is_joining = match entry {
+            Entry::Earlier => first_contact::is_pending(agent).await?,
+            Entry::Created => false,
+            Entry::Joined | Entry::Carried => true,
+        };
+        if is_joining && is_over_ssh && entry != Entry::Joined {
+            let config = Config { state_dir: state_dir.clone(), ..Config::load(None)? };
+            let address = dial_address(&config)?;
+            Message::Dial { address }.send(out.verbatim())?;
+            first_contact::wait_for_issuer(agent, address).await?;
+        } else if is_joining {
+            first_contact::wait(agent, status.node.address).await?;
         }
+
         // A new cluster has no networks yet that Docker would have to add.
-        if was_member || is_joining {
+        if entry != Entry::Created {
             wait_for_docker(agent).await;
         }
         if let Some(config) = &firewall_config {
             open_firewall::print_member_rules(config, agent, out).await?;
+        }
+        if is_over_ssh {
+            // `weft node add` reports the result and the next steps.
+            return Ok(());
         }
 
         let cluster = status.cluster;
@@ -118,33 +148,41 @@ impl Up {
         redundancy::suggest(agent, &state_dir, out).await
     }
 
-    /// Creates or joins a cluster unless this host `is_member`, and opens the ports of
+    /// Creates or joins a cluster unless this host is in one, and opens the ports of
     /// `firewall_config`.
     async fn prepare_host(
         self,
-        is_member: bool,
         firewall_config: Option<&Config>,
         out: &mut Output<'_>,
-    ) -> anyhow::Result<()> {
-        if is_member {
+    ) -> anyhow::Result<Entry> {
+        let entry = if self.node.state_dir.join("identity").is_dir() {
             // Keep this wording, because the Ansible role matches "in a cluster already".
             writeln!(out, "This host is in a cluster already.")?;
+            Entry::Earlier
         } else if let Some(file) = self.token_file {
             let join = Join::with_token_file(file, self.node).check()?;
             if firewall_config.is_some() {
                 // A stateless firewall would drop the issuer's response.
                 open_firewall::open(&join.plan.expected_config(), out)?;
             }
-            join.join(out).await?;
+
+            if self.over_ssh {
+                let joined = join.join_over_ssh(out).await?;
+                if joined.was_carried { Entry::Carried } else { Entry::Joined }
+            } else {
+                join.join(out).await?;
+                Entry::Joined
+            }
         } else {
             Init::new(self.node).create(out)?;
-        }
+            Entry::Created
+        };
 
         if let Some(config) = firewall_config {
             open_firewall::open(config, out)?;
             open_ports::keep_open(config)?;
         }
-        Ok(())
+        Ok(entry)
     }
 }
 
@@ -169,7 +207,7 @@ fn require_unit() -> anyhow::Result<()> {
 }
 
 fn start_agent() -> anyhow::Result<()> {
-    let enabled = Command::new("systemctl").args(["enable", "--now", "weft"]).status();
+    let enabled = Command::new("systemctl").args(["enable", "--quiet", "--now", "weft"]).status();
     let enabled = enabled.context("cannot run systemctl")?;
     anyhow::ensure!(
         enabled.success(),

@@ -20,8 +20,6 @@ const RECORDS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Opens the cluster ports with the commands that `weft check` prints.
 /// Fails if a port is still closed afterwards. Leaves out a VXLAN port that another
 /// overlay shares, for which [`print_member_rules`] gives advice.
-///
-/// Keep the first words of the printed messages, because `node_add.sh` matches them.
 pub(super) fn open(config: &Config, out: &mut impl Write) -> anyhow::Result<()> {
     let ports = ClusterPorts::of(config);
     let blocking = || -> anyhow::Result<Vec<PortFilter>> {
@@ -58,8 +56,6 @@ pub(super) fn open(config: &Config, out: &mut impl Write) -> anyhow::Result<()> 
 /// If another overlay shares the VXLAN port, prints the rules that this host still needs to admit
 /// the other members there. The operator runs them, because weft does not maintain them as hosts
 /// join and leave.
-///
-/// Keep the first words and the indentation of the lines, because `node_add.sh` matches them.
 pub(crate) async fn print_member_rules(
     config: &Config,
     agent: &Client,

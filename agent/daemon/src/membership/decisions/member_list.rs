@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
-use weft_api::types::{MemberState, MemberStatus};
+use weft_api::types::{JoinRequest, JoinResponse, MemberState, MemberStatus};
 use weft_control::{records::peer_cache::PeerCache, refusal::Refusal};
 use weft_gossip::{
     Entry, Liveness, Statement, Statements,
@@ -116,6 +116,13 @@ impl Decisions {
         let signed = vec![issuer.authority.list(&entry)];
         self.gossip.learn(signed).await.map_err(|error| failed(&error))?;
         self.persisted(|kept| kept.confirmation(node, name.clone()).is_none()).await
+    }
+
+    /// Admits a new node whose request has not arrived over a join connection.
+    pub async fn admit_join(&self, join: &JoinRequest) -> Result<JoinResponse, Refusal> {
+        self.issuer()?;
+        let admitted = self.carrier.admit_carried(&join.request, join.address).await;
+        Ok(JoinResponse { response: admitted.map_err(|failure| conflict(failure.text))? })
     }
 
     /// Returns every node that has records on this host, is listed or is blocked, sorted by name.

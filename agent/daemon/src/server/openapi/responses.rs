@@ -33,9 +33,17 @@ pub(super) const RESPONSES: &[(&str, &str)] = &[
         "POST /v1/members/NODE/name",
         "`null`, after renaming the node. Needs that node or an issuer.",
     ),
+    (
+        "POST /v1/joins",
+        "The answer to a join that `weft node add` carries over SSH. Needs the token's issuer.",
+    ),
     ("POST /v1/blocks", "`null`, after blocking the node on this host"),
     ("DELETE /v1/blocks/NODE", "`null`, after unblocking the node"),
     ("POST /v1/peers", "`null`, once the agent at that address is connected"),
+    (
+        "POST /v1/peer-names",
+        "The address at which a member is connected, after storing the name on this host",
+    ),
     // Networks and policies
     (
         "GET /v1/networks",

@@ -13,6 +13,7 @@ pub mod scrape;
 pub mod status;
 mod findings;
 pub mod flows;
+mod obstacles;
 mod causes;
 pub(crate) mod denied_requests;
 pub(crate) mod exits;

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use weft_api::types::{Finding, FindingId};
 use weft_control::Snapshot;
 use weft_desired::{HostRoute, PROBE_NETWORK, PROBE_PORT, probe_address};
 use weft_host::checks::{Steps, firewall};
@@ -15,7 +16,7 @@ use weft_vxlan::{NamespaceError, RouteQuery, VxlanPathState};
 use super::{Diagnosis, milliseconds};
 use crate::{
     host::echo::{SMALL, echo},
-    observe::{causes::Cause, status::path_status},
+    observe::{causes::Cause, label, obstacles, status::path_status},
 };
 
 /// The timeout of a TCP probe, in which the kernel sends at least three SYN packets.
@@ -74,9 +75,22 @@ impl Diagnosis {
                     ),
                     None => format!("{name} does not reply to probes inside VXLAN"),
                 };
-                steps.caused("vxlan", self.explain_loss(snapshot, evidence, &name, to).await);
+                let cause = match self.nat_finding(snapshot, node) {
+                    Some(finding) => Cause { evidence: finding.problem, remedy: finding.remedy },
+                    None => self.explain_loss(snapshot, evidence, &name, to).await,
+                };
+                steps.caused("vxlan", cause);
             }
         }
+    }
+
+    /// Returns the finding that a NAT separates this host's plain networks from `node`.
+    fn nat_finding(&self, snapshot: &Snapshot, node: NodeId) -> Option<Finding> {
+        let name = label(&snapshot.cluster, node);
+        let mut findings = self.report.findings(&self.report.encryption()).into_iter();
+        findings.find(|finding| {
+            finding.id == FindingId::VxlanNat && finding.about.nodes.contains(&name)
+        })
     }
 
     /// Reports whether the encrypted tunnel reaches a peer, and looks for the cause if it does not.
@@ -97,7 +111,9 @@ impl Diagnosis {
         match &peer.sealing {
             Some(sealing) => {
                 let to = SocketAddr::new(peer.vtep.ip(), sealing.port);
-                steps.caused("encryption", self.explain_loss(snapshot, evidence, name, to).await);
+                let failure = self.explain_loss(snapshot, evidence, name, to).await;
+                let cause = obstacles::explain(&snapshot.cluster, snapshot.me, node, failure);
+                steps.caused("encryption", cause);
             }
             None => steps.failed("encryption", evidence, format!("run `weft status` on {name}")),
         }

@@ -17,7 +17,10 @@ use weft_host::checks::Steps;
 use weft_model::{Chain, Liveness, Network, Node, NodeId};
 
 use super::{Diagnosis, Port, last_seen::unexplained, milliseconds, sandbox_of};
-use crate::host::echo::{Echo, echo};
+use crate::{
+    host::echo::{Echo, echo},
+    observe::{causes::Cause, obstacles},
+};
 
 /// The maximum number of shared networks, or of containers with the same name, to test.
 const MAX_TARGETS: usize = 4;
@@ -63,6 +66,9 @@ impl Diagnosis {
                 return Err(Refusal::new(RefusalKind::Invalid, why));
             }
             self.ping_node(&mut steps, &snapshot, member.id).await;
+            if shared_networks(&snapshot, member.id).any(|network| network.encrypted) {
+                self.encrypted_tunnel(&mut steps, &snapshot, member.id).await;
+            }
             if !steps.has_failed() {
                 self.ping_networks(&mut steps, &snapshot, member.id).await;
             }
@@ -108,9 +114,6 @@ impl Diagnosis {
         }
 
         self.vxlan(steps, snapshot, node).await;
-        if shared_networks(snapshot, node).any(|network| network.encrypted) {
-            self.encrypted_tunnel(steps, snapshot, node).await;
-        }
     }
 
     /// Records the failed step for an agent that did not respond. `message` is the request's error.
@@ -134,7 +137,9 @@ impl Diagnosis {
             return steps.failed("agent", message, "run `weft status` on that host");
         };
 
-        if cluster.is_alive(node) && self.local_cause(snapshot, to).await.is_none() {
+        let is_unexplained =
+            cluster.is_alive(node) && self.local_cause(snapshot, to).await.is_none();
+        let failure = if is_unexplained {
             // This host cannot tell a stopped agent from a blocked port, so the remedy covers both
             // cases.
             let remedy = format!(
@@ -142,10 +147,11 @@ impl Diagnosis {
                  otherwise allow UDP port {} in its firewall and its provider's",
                 to.port()
             );
-            steps.failed("agent", message, remedy);
+            Cause { evidence: message, remedy }
         } else {
-            steps.caused("agent", self.explain_loss(snapshot, message, &name, to).await);
-        }
+            self.explain_loss(snapshot, message, &name, to).await
+        };
+        steps.caused("agent", obstacles::explain(cluster, snapshot.me, node, failure));
     }
 
     /// Pings a peer's underlay address with packets up to the smaller of the two hosts' MTUs. An
@@ -258,6 +264,9 @@ impl Diagnosis {
         let id = placed.endpoint.id;
         if placed.node != snapshot.me {
             self.ping_node(steps, snapshot, placed.node).await;
+            if network.encrypted {
+                self.encrypted_tunnel(steps, snapshot, placed.node).await;
+            }
         }
 
         match self.check_endpoint(snapshot, placed.node, id, None).await {

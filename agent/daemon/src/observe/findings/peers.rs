@@ -12,7 +12,7 @@ use weft_shell::command;
 use super::{Readings, readings::FAILURE_WINDOW};
 use crate::{
     findings::{Found, Subject, found},
-    observe::label,
+    observe::{causes::Cause, label, obstacles},
 };
 
 pub(super) fn findings(readings: &Readings) -> Vec<Found> {
@@ -36,11 +36,9 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
         let Some(node) = &member.node else { continue };
 
         if member.liveness == Liveness::Suspect {
-            findings.push(found(
-                FindingId::NodeSilent,
-                Subject::node(&node.name),
-                format!("node {} ({}) is unreachable", node.name, node.address),
-                format!(
+            let failure = Cause {
+                evidence: format!("node {} ({}) is unreachable", node.name, node.address),
+                remedy: format!(
                     "check that its agent is running, and run `{}` to find where packets are \
                      lost; if it has a new address, run `weft node connect ADDRESS` with that \
                      address; if the host is gone for good, run `{}`, after restoring the CA if it \
@@ -48,6 +46,13 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                     command!("weft ping {}", node.name),
                     command!("weft node rm {}", node.name)
                 ),
+            };
+            let Cause { evidence, remedy } = obstacles::explain(cluster, me, member.id, failure);
+            findings.push(found(
+                FindingId::NodeSilent,
+                Subject::node(&node.name),
+                evidence,
+                remedy,
             ));
         }
 
@@ -91,20 +96,22 @@ fn agents(readings: &Readings) -> Vec<Found> {
     for member in peers.filter(|member| member.liveness == Liveness::Alive) {
         let Some(node) = &member.node else { continue };
         let Some(why) = connection_failure(readings, member.id, node) else { continue };
-        let finding = found(
-            FindingId::AgentUnreachable,
-            Subject::node(&node.name),
-            format!(
+        let failure = Cause {
+            evidence: format!(
                 "cannot connect to the agent on {} at {}: {}; its containers keep \
                  running, but this host may miss updates about them",
                 node.name, node.address, why
             ),
-            format!(
+            remedy: format!(
                 "if the agent there is stopped, run `systemctl start weft`; if it is running, \
                  check that the firewalls of both hosts allow UDP port {}",
                 node.address.port()
             ),
-        );
+        };
+        let Cause { evidence, remedy } =
+            obstacles::explain(&snapshot.cluster, snapshot.me, member.id, failure);
+        let finding =
+            found(FindingId::AgentUnreachable, Subject::node(&node.name), evidence, remedy);
         findings.push(finding.caused_by(FindingId::NodeSilent, &node.name));
     }
     findings

@@ -4,6 +4,7 @@
 //! and logs each difference. Findings that appear without a cluster change are logged within five
 //! seconds. Changes to [`definitions`] are logged at once, so that none is missed.
 
+mod addresses;
 mod definitions;
 
 use std::{
@@ -23,8 +24,9 @@ use weft_api::{
     types::{Event, Finding},
 };
 use weft_control::cluster::{Cluster, Readiness};
-use weft_model::{CollectTree as _, EndpointId, Label, Liveness, NetworkId, Node, NodeId};
+use weft_model::{CollectTree as _, EndpointId, Label, Liveness, NetworkId, NodeId};
 
+use self::addresses::KnownAddresses;
 use crate::{host::clock, observe::status::Report};
 
 /// The maximum number of events in the log.
@@ -72,6 +74,7 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
 async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
     let mut interval = clock::every(INTERVAL);
     let mut last_cluster: Option<Arc<Cluster>> = None;
+    let mut addresses = KnownAddresses::default();
     let mut findings = Facts::new();
     let mut last_check: Option<Instant> = None;
 
@@ -100,6 +103,7 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
             // The first snapshot after startup has no predecessor and produces no events.
             let last = last_cluster.replace(Arc::clone(&snapshot.cluster));
             new_changes.extend(last.iter().flat_map(|last| diff(last, &snapshot.cluster)));
+            new_changes.extend(addresses.update(&snapshot.cluster));
         }
         append(new_changes);
     }
@@ -170,25 +174,7 @@ impl Change {
 }
 
 fn diff(before: &Cluster, after: &Cluster) -> Vec<Change> {
-    let mut events = changes(&facts(before, after), &facts(after, before));
-
-    for member in after.members() {
-        let Some((old, new)) = before.node(member.id).zip(member.node.as_ref()) else { continue };
-        if old.vtep != new.vtep || !old.public_ips().eq(new.public_ips()) {
-            let state = format!("{} (was {})", addresses(new), addresses(old));
-            events.push(Change::new("address", new.name.to_string(), &state));
-        }
-    }
-    events
-}
-
-/// Lists a node's underlay address, and then the public addresses that a NAT translates to it.
-fn addresses(node: &Node) -> String {
-    let mut text = node.vtep.to_string();
-    for ip in node.public_ips() {
-        text += &format!(", public {ip}");
-    }
-    text
+    changes(&facts(before, after), &facts(after, before))
 }
 
 /// Returns the name and state of each node, container and service in `cluster`. Skips the networks
@@ -285,22 +271,6 @@ mod tests {
         let silent = web().change(2, |member| member.liveness = Liveness::Suspect);
         assert_eq!(describe(web(), silent), ["node h2 not heard"]);
         assert_eq!(describe(cluster(), Builder::default().node(1)), ["node h2 removed"]);
-    }
-
-    #[test]
-    fn changed_public_address_becomes_an_event() {
-        let with_public = |last: u8| {
-            let builder = Builder::default().node(1).node(2).change_node(2, |node| {
-                node.vtep = "192.168.1.10".parse().unwrap();
-                node.public_addresses = vec![[203, 0, 113, last].into()];
-            });
-            builder.build()
-        };
-
-        let state = "192.168.1.10, public 203.0.113.8 (was 192.168.1.10, public 203.0.113.7)";
-        let event = Change::new("address", "h2".into(), state);
-        assert_eq!(diff(&with_public(7), &with_public(8)), [event]);
-        assert_eq!(diff(&with_public(7), &with_public(7)), []);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use weft_vxlan::{HostAddress, UnderlayError, UnstableAddresses};
 
 use super::{
     LastAddress, Origin, Selection,
-    selection::{find, matching},
+    selection::{find, matching, would_expose},
 };
 use crate::advertise::Selector;
 
@@ -183,7 +183,10 @@ impl Fallbacks {
 
         let undoes_fallback = self.predecessors(from, origin).any(|fallback| fallback.from == to);
         let is_renumbered = find(to, &now.addresses).is_some_and(|new| is_renumbering(last, new));
-        if undoes_fallback || is_renumbered {
+        // Detection never leaves a private address for a public one. Record the opposite move, such
+        // as to a modem's own lease during an outage, or the host could not return.
+        let is_one_way = would_expose(to, from);
+        if undoes_fallback || (is_renumbered && !is_one_way) {
             return false;
         }
 
@@ -235,19 +238,67 @@ mod tests {
             interface: "eth0".into(),
             kind: InterfaceKind::Other,
         };
-        let (mut fallbacks, mut last) = (Fallbacks::default(), None::<LastAddress>);
+        let unstable = UnstableAddresses { superseded: vec![ip(8)], tentative: vec![ip(9)] };
+        let mut agent = Agent::default();
         let start = |state: &&[u8]| {
-            let unstable = UnstableAddresses { superseded: vec![ip(8)], tentative: vec![ip(9)] };
-            let all: Vec<_> = state.iter().map(address).collect();
-            let now = Candidates::new(selector.parse().ok(), all.clone(), unstable);
-            let chosen = fallbacks.select(last.as_ref(), &now, || Ok(now.addresses[0].ip)).unwrap();
-            if let Some(last) = &last {
-                fallbacks.record(last, chosen, &now);
-            }
-            last = find(chosen.ip, &all).map(|it| LastAddress::of(it, chosen.origin, &all));
-            *state.iter().find(|it| ip(**it) == chosen.ip).unwrap()
+            let chosen =
+                agent.start(selector, state.iter().map(address).collect(), unstable.clone());
+            *state.iter().find(|host| ip(**host) == chosen).unwrap()
         };
         states.iter().map(start).collect()
+    }
+
+    /// The state that an agent keeps between its starts.
+    #[derive(Default)]
+    struct Agent {
+        fallbacks: Fallbacks,
+        last: Option<LastAddress>,
+    }
+
+    impl Agent {
+        /// Returns the address that the agent selects among `all`.
+        fn start(
+            &mut self,
+            selector: &str,
+            all: Vec<HostAddress>,
+            unstable: UnstableAddresses,
+        ) -> IpAddr {
+            let now = Candidates::new(selector.parse().ok(), all.clone(), unstable);
+            let chosen = self
+                .fallbacks
+                .select(self.last.as_ref(), &now, || Ok(now.addresses[0].ip))
+                .unwrap();
+
+            if let Some(last) = &self.last {
+                self.fallbacks.record(last, chosen, &now);
+            }
+            if let Some(address) = find(chosen.ip, &all) {
+                self.last = Some(LastAddress::of(address, chosen.origin, &all));
+            }
+            chosen.ip
+        }
+    }
+
+    #[test]
+    fn public_host_returns_from_a_private_lease_only_to_its_own_address() {
+        let mut agent = Agent::default();
+        let mut lease = |prefix: &str| {
+            let prefix: IpNet = prefix.parse().unwrap();
+            let address = HostAddress {
+                ip: prefix.addr(),
+                subnet: prefix.trunc(),
+                is_global: true,
+                interface: "eth0".into(),
+                kind: InterfaceKind::Other,
+            };
+            let unstable = UnstableAddresses { superseded: vec![], tentative: vec![] };
+            agent.start("", vec![address], unstable).to_string()
+        };
+
+        assert_eq!(lease("203.0.113.5/24"), "203.0.113.5");
+        assert_eq!(lease("192.168.100.10/24"), "192.168.100.10");
+        assert_eq!(lease("203.0.113.6/24"), "192.168.100.10");
+        assert_eq!(lease("203.0.113.5/24"), "203.0.113.5");
     }
 
     #[test]

@@ -12,7 +12,8 @@ use self::journal::Journal;
 pub fn start() {
     let directives = std::env::var("WEFT_LOG").map(|text| with_crate_names(&text));
     let filter = directives.ok().and_then(|text| EnvFilter::try_new(text).ok());
-    let filter = filter.unwrap_or_else(|| EnvFilter::new("info"));
+    // aya warns of each kernel feature that it finds missing. The agent reports those that matter.
+    let filter = filter.unwrap_or_else(|| EnvFilter::new("info,aya=error"));
 
     let journal = Journal::behind_stderr();
     let stderr_layer = journal.is_none().then(|| {

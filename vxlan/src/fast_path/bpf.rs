@@ -9,7 +9,7 @@ use std::{
 };
 
 use aya::{
-    Ebpf, Pod,
+    Ebpf, EbpfError, Pod,
     maps::{self, MapData, MapError, MapInfo},
     programs::{
         LinkOrder, ProgramError, ProgramFd, ProgramInfo, SchedClassifier, TcAttachType,
@@ -74,7 +74,12 @@ impl From<ProgramError> for LoadError {
 impl Object {
     pub(super) fn open(elf: &[u8]) -> io::Result<Self> {
         // Copy to the heap, because the ELF parser needs aligned data.
-        let ebpf = Ebpf::load(&Vec::from(elf)).map_err(io::Error::other)?;
+        let ebpf = Ebpf::load(&Vec::from(elf)).map_err(|error| match error {
+            // Leave out the map's name. aya creates the maps in a random order, so each attempt
+            // would seem to fail for a new reason, and be logged again.
+            EbpfError::MapError(MapError::CreateError { io_error, .. }) => io_error,
+            other => io::Error::other(other),
+        })?;
         Ok(Self(Arc::new(Mutex::new(ebpf))))
     }
 

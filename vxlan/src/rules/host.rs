@@ -256,9 +256,11 @@ fn vxlan_input_chain(families: &[LocalVteps], accept: &str) -> Chain {
 
     // A packet on its way to a peer must arrive from the direction of its source, so that a local
     // workload cannot pose as another peer. Before Linux 5.19, the forward hook cannot check that.
+    // Such a packet then bypasses conntrack like this host's own.
     for LocalVteps { ip, version, .. } in families {
         let to_peer = format!("{ip} daddr @vteps{version} fib daddr type != local");
         checks.push(format!("{to_peer} fib saddr . iif oif missing counter drop"));
+        checks.push(format!("{IS_VXLAN} {ip} saddr @vteps{version} {to_peer} {accept}"));
     }
 
     checks.extend([

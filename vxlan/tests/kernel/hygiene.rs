@@ -267,11 +267,13 @@ fn hub_forwards_vxlan_only_between_peers() {
         leads_out(&workload).await;
         let inside = one.network_namespace(net.id());
         let counter = PacketCounter::on(&inside, FORGED);
-        // Masquerade everything, so that host 1 would accept whatever the hub forwards.
+        run(&one.namespace, "ip route add 198.51.100.0/24 via 192.0.2.2");
+        // Masquerade all tracked packets, so that host 1 would accept whatever the hub forwards.
         run(&hub.namespace, "nft add rule ip engine post oifname eth0 masquerade");
 
         inject(&spoke, &net, "192.0.2.1 local 198.51.100.3");
         assert_eq!(arrivals(&counter), 3, "from a peer");
+        assert!(!run(&hub.namespace, "conntrack -L -p udp").contains("src=198.51.100.3 "));
 
         inject(&spoke, &net, "192.0.2.1 local 198.51.100.66");
         assert_eq!(arrivals(&counter), 3, "from a machine beside the peer");

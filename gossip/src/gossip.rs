@@ -132,6 +132,16 @@ impl Gossip {
         self.call(move |replicator, _| replicator.add_seed(address)).await
     }
 
+    /// Contacts the agent at `address` once. Unlike a seed, the address is not tried again in later
+    /// rounds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the gossip task has stopped.
+    pub async fn contact(&self, address: SocketAddr) -> Result<(), Stopped> {
+        self.call(move |replicator, _| replicator.contact(address)).await
+    }
+
     /// Sets the peers whose data plane answers path probes, each with the address of its agent.
     ///
     /// # Errors

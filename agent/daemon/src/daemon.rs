@@ -201,7 +201,7 @@ impl Agent {
         let Restored { core, file, reconnected, previous, reserved } =
             controller::restore(env, &plane, &encryption, &mut observed.node, &stored).await?;
         let watcher = watcher.reserving(reserved);
-        let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
+        let Cluster { gossip, carrier, revoked, tokens, peer_names, decisions_kept, local } =
             Cluster::start(env, stored, &core, &encryption)?;
         let Underlay { node_updates, resolver_updates, address_changed, refresh } =
             Underlay::watch(env, watcher, observed, &plane, &gossip, &carrier);
@@ -280,8 +280,17 @@ impl Agent {
             domain: env.config.domain.clone(),
         };
         let (events, diagnosis) = start_observers(env, &report);
-        let api =
-            Api { control, tokens, decisions, report, docker: handle, drains, diagnosis, events };
+        let api = Api {
+            control,
+            tokens,
+            decisions,
+            peer_names,
+            report,
+            docker: handle,
+            drains,
+            diagnosis,
+            events,
+        };
         Ok(Self { api, gossip, carrier, docker, address_changed, reconnected })
     }
 }

@@ -9,6 +9,7 @@ pub mod former_node;
 pub(crate) mod issuers;
 
 pub mod peer_cache;
+pub mod peer_names;
 pub mod renewal;
 pub mod node_record;
 pub mod seeds;

@@ -55,7 +55,7 @@ use crate::{
     control::Control,
     drain::Drains,
     engines::docker::Handle,
-    membership::{decisions::Decisions, tokens::Tokens},
+    membership::{decisions::Decisions, peer_names::PeerNames, tokens::Tokens},
     observe::{diagnosis::Diagnosis, events::Events, status::Report},
 };
 
@@ -65,6 +65,7 @@ pub struct Api {
     pub control: Control,
     pub tokens: Arc<Tokens>,
     pub decisions: Arc<Decisions>,
+    pub peer_names: Arc<PeerNames>,
     pub report: Report,
     /// A handle to the Docker driver. `None` if the Docker plugin is disabled.
     pub docker: Option<Handle>,

@@ -6,6 +6,7 @@ pub mod checks;
 pub mod container;
 pub mod join;
 pub mod logging;
+pub mod peer_name;
 pub mod process;
 pub mod sandbox;
 pub mod socket;

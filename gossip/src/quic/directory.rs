@@ -70,7 +70,8 @@ impl Directory {
     /// 2. The node that authenticated at the address, if it is still `connected`.
     /// 3. A node that advertises the address. A disconnected node is preferred, because dialling
     ///    the address is the only way to reach it.
-    /// 4. The node that last authenticated at the address.
+    /// 4. The node that last authenticated at the address, unless it now advertises another one.
+    ///    That node's task may no longer dial the address, to which a member can have moved since.
     pub(super) fn node_at(
         &self,
         address: SocketAddr,
@@ -86,7 +87,7 @@ impl Directory {
             .or_else(|| authenticated.filter(|node| connected(*node)))
             .or_else(|| claimants().find(|node| !connected(*node)))
             .or_else(|| claimants().next())
-            .or(authenticated)
+            .or_else(|| authenticated.filter(|node| self.claim(*node).is_none()))
     }
 }
 
@@ -134,6 +135,17 @@ mod tests {
             let found = directory.node_at(address(1), |other| other != node(lost));
             assert_eq!(found, Some(node(lost)));
         }
+    }
+
+    #[test]
+    fn former_address_of_a_lost_node_is_dialled_again() {
+        let mut directory = Directory::default();
+        directory.record_handshake(address(1), node(1), Instant::now());
+        assert_eq!(directory.node_at(address(1), |_| false), Some(node(1)));
+
+        directory.introduce([(node(1), address(2))].into());
+        assert_eq!(directory.node_at(address(1), |_| true), Some(node(1)));
+        assert_eq!(directory.node_at(address(1), |_| false), None);
     }
 
     #[test]

@@ -10,4 +10,5 @@ mod joining;
 mod links;
 mod members;
 mod outages;
+mod peer_names;
 mod underlay;

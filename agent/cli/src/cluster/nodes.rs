@@ -1,11 +1,16 @@
+use std::{
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
+
 use clap::{Args, Subcommand};
 use serde_json::json;
 use weft_api::types::{
-    AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerStatus, MemberStatus,
+    AdmitNode, BlockNode, ConnectName, ConnectPeer, Finding, FindingId, IssuerStatus, MemberStatus,
     NodeLiveness, NodeStatus, RenameNode,
 };
 use weft_control::cluster::lookup::Reference;
-use weft_host::advertise::Advertise;
+use weft_host::{advertise::Advertise, peer_name::PeerName};
 use weft_model::{Label, NodeId};
 use weft_terminal::{
     consent,
@@ -82,16 +87,21 @@ enum Command {
         #[arg(value_name = "NAME")]
         name: Label,
     },
-    /// Contact a member at an address that this host does not know
+    /// Contact a member at a new address, or by its DNS name
     ///
     /// Use this command if a restored host cannot find the cluster, or after all hosts have changed
     /// their addresses. The two hosts then exchange the addresses of the other members.
+    ///
+    /// If a member responds at a DNS name, this host stores the name, and resolves it again whenever
+    /// a member is unreachable. The file /var/lib/weft/peer-names lists up to 16 names. To remove
+    /// one, delete its line.
     #[command(after_help = "Examples:
-  weft node connect 192.0.2.12")]
+  weft node connect 192.0.2.12
+  weft node connect hub.example.com")]
     Connect {
-        /// Underlay address of a host in this cluster
-        #[arg(value_name = "ADDR[:PORT]")]
-        address: Advertise,
+        /// Underlay address or DNS name of a host in this cluster
+        #[arg(value_name = "HOST[:PORT]")]
+        peer: Peer,
     },
     /// Refuse a node on this host, without an issuer
     ///
@@ -143,6 +153,29 @@ enum Command {
     },
 }
 
+/// The argument of `weft node connect`.
+#[derive(Clone, Debug)]
+enum Peer {
+    Address(Advertise),
+    Name(PeerName),
+}
+
+impl FromStr for Peer {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok() {
+            return text.parse().map(Self::Address);
+        }
+        text.parse().map(Self::Name).map_err(|error| {
+            format!(
+                "{error}; expected an address or a DNS name, such as 192.0.2.11, \
+                 [2001:db8::1]:6790 or hub.example.com"
+            )
+        })
+    }
+}
+
 impl Node {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
@@ -159,7 +192,12 @@ impl Node {
                 agent.rename_node(&node, &request).await?;
                 out.show_line(&request, &request.name)?;
             }
-            Command::Connect { address } => {
+            Command::Connect { peer: Peer::Name(name) } => {
+                let request = ConnectName { name: name.to_string() };
+                let address = agent.connect_name(&request).await?.address;
+                out.show_line(&json!({"connected": [address], "name": request.name}), address)?;
+            }
+            Command::Connect { peer: Peer::Address(address) } => {
                 let address = address.socket_address();
                 agent.connect_peer(&ConnectPeer { address }).await?;
                 out.show_line(&json!({"connected": [address]}), address)?;

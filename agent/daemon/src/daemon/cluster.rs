@@ -22,7 +22,9 @@ use crate::{
         decisions::{self, Decisions, Follower},
         former_node,
         local_rules::{self, LocalRules},
-        node_record, peer_cache, renewal, seeds, stale_state,
+        node_record, peer_cache,
+        peer_names::PeerNames,
+        renewal, seeds, stale_state,
         tokens::Tokens,
         transport,
     },
@@ -73,6 +75,7 @@ pub(super) struct Cluster {
     /// The nodes that an issuer has removed.
     pub(super) revoked: watch::Receiver<BTreeSet<NodeId>>,
     pub(super) tokens: Arc<Tokens>,
+    pub(super) peer_names: Arc<PeerNames>,
     pub(super) decisions_kept: PersistedStatements,
     pub(super) local: Arc<LocalRules>,
 }
@@ -145,8 +148,12 @@ impl Cluster {
         let (addresses, known_addresses) = watch::channel(vec![*advertise]);
         spawn_membership_tasks(env, &carrier, &gossip, follower, stored.peers, addresses);
 
+        let peer_names =
+            Arc::new(PeerNames::new(&config.state_dir, Arc::clone(&carrier), gossip.clone()));
+        env.spawn(|stop| stop.run_until_cancelled_owned(Arc::clone(&peer_names).search()));
+
         let tokens = Arc::new(Tokens::new(Arc::clone(&carrier), known_addresses));
-        Ok(Self { gossip, carrier, revoked, tokens, decisions_kept, local })
+        Ok(Self { gossip, carrier, revoked, tokens, peer_names, decisions_kept, local })
     }
 }
 

@@ -8,8 +8,15 @@ use weft_storage::create_directory;
 
 const DIRECTORY: &str = "former-node";
 /// The files that are valid only for the node that wrote them.
-const NODE_FILES: [&str; 6] =
-    ["state.json", "book.json", "docker.json", "peer-cache", "peers.json", "peer-addresses.json"];
+const NODE_FILES: [&str; 7] = [
+    "state.json",
+    "book.json",
+    "docker.json",
+    "peer-cache",
+    "peers.json",
+    "peer-addresses.json",
+    "peer-names",
+];
 
 /// Moves the state files to `former-node/` if no agent has run with `identity` yet. They must then
 /// have been written under the host's previous identity.

@@ -73,6 +73,11 @@ impl Replicator {
         if !self.config.seeds.contains(&address) {
             self.config.seeds.push(address);
         }
+        self.contact(address);
+    }
+
+    /// Starts one exchange with the agent at `address`, without remembering the address.
+    pub fn contact(&mut self, address: SocketAddr) {
         self.start_sync(None, address);
     }
 

@@ -115,6 +115,11 @@ test-paths.reads = $(call tests,encryption operator)
 test-paths: deps lab-build ## Send large packets over wide, narrow, shrinking and relayed paths
 	$(SUITE) 'ignored($@)'
 
+NIGHTLY_SUITES += test-sites
+test-sites.reads = $(call tests,encryption)
+test-sites: deps lab-build ## Reboot, renumber and isolate the hosts of 30 generated sites; SEEDS=... selects seeds
+	WEFT_SITE_SEEDS="$(or $(SEEDS),$(SEED)+30)" $(SUITE) 'ignored($@)' --no-capture
+
 NIGHTLY_SUITES += test-firewalls
 test-firewalls.reads = $(call tests,operator)
 test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy

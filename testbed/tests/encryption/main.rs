@@ -4,6 +4,7 @@ mod confidentiality;
 mod data_port;
 mod drops;
 mod flows;
+mod generated_sites;
 mod large_packets;
 mod paths;
 mod refusals;

@@ -36,6 +36,7 @@ const SETUP: &[&str] = &[
     "expose app",
     "token create --uses 2",
     "issuer add h2",
+    "node connect peer.example",
 ];
 
 pub(crate) struct Scenario {
@@ -68,6 +69,8 @@ impl Scenario {
         let remote = start_backend(&lab, 2)?;
         let servers = [Echo::start(&local, 80)?, Echo::start(&remote, 80)?];
 
+        host.sh("(cat /etc/hosts; echo 10.99.0.12 peer.example) >/run/hosts
+                 mount --bind /run/hosts /etc/hosts")?;
         for command in SETUP {
             ensure!(run(host, command)? == 0, "`weft {command}` failed");
         }

@@ -143,7 +143,8 @@ impl Add {
         let input = [token.token.as_bytes(), b"\n", &binary].concat();
         let arguments = self.arguments(status.cluster, binary.len());
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-        let stdout = run_script(shell, &arguments, &input, Dialogue { target, agent }).await;
+        let dialogue = Dialogue { target, issuer: &status.node.name, agent };
+        let stdout = run_script(shell, &arguments, &input, dialogue).await;
         // Revoke the token in case the host did not use it. Ignore the error that a used token
         // causes.
         let _ = agent.remove_token(&token.id).await;

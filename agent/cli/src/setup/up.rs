@@ -46,7 +46,7 @@ pub(crate) struct Up {
     /// The agent opens them again after a reboot
     #[arg(long)]
     open_firewall: bool,
-    /// Exchange messages with `weft node add` on standard input and output
+    /// Serve `weft node add HOST` on standard input and output
     #[arg(long, hide = true)]
     over_ssh: bool,
     #[command(flatten)]

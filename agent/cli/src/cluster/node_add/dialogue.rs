@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 use weft_api::types::{ConnectPeer, JoinRequest};
+use weft_model::Label;
 use weft_terminal::escape;
 
 use crate::{
@@ -24,6 +25,8 @@ const END: &[u8] = b"weft-up-end";
 pub(super) struct Dialogue<'a> {
     /// The host's SSH destination.
     pub(super) target: &'a str,
+    /// This host's node name.
+    pub(super) issuer: &'a Label,
     pub(super) agent: &'a Client,
 }
 
@@ -58,15 +61,16 @@ impl Dialogue<'_> {
         match Message::parse(line).context("cannot parse a message from the host")? {
             None => self.show(line),
             Some(Message::Join { request, address }) => {
-                self.show(
-                    "cannot reach this host's agent, as is usual behind NAT; joining over SSH",
-                );
+                self.show(&format!(
+                    "no response from {}, which may be behind NAT or a firewall; joining over SSH",
+                    self.issuer
+                ));
                 let answer = self.admit(&JoinRequest { request, address }).await?;
                 // Ignore a write error, because the script's exit code reports a lost connection.
                 let _ = answer.send(host);
             }
             Some(Message::Dial { address }) => {
-                self.show(&format!("connecting to its agent at {address}"));
+                self.show(&format!("waiting for {} to connect to {address}", self.issuer));
                 self.dial(address).await?;
             }
         }

@@ -17,13 +17,12 @@ fn grouping_does_not_depend_on_the_words() {
             [
                 "agent-unreachable h4",
                 "agent-unreachable h4 > encrypted-node-unreachable h4 secret",
-                "agent-unreachable h4 > service-down secret vault",
+                "clear-text app",
                 "kernel-table app",
                 "node-silent h3",
                 "node-silent h3 > encrypted-node-unreachable h3 secret",
                 "node-silent h3 > service-down app db",
                 "node-silent h3 > service-down app web",
-                "node-silent h3 > vxlan-unreachable h3",
                 "port-taken 8080-8082",
                 "service-down app cache",
                 "vxlan-unreachable h4",
@@ -42,7 +41,7 @@ fn warnings_do_not_depend_on_the_words() {
             printed.map(fields).collect()
         };
 
-        assert_eq!(warnings("app", "80"), ["kernel-table app"]);
+        assert_eq!(warnings("app", "80"), ["kernel-table app", "clear-text app"]);
         assert_eq!(warnings("other", "8081"), ["port-taken 8080-8082"]);
         assert_eq!(warnings("other", "8000-8080"), ["port-taken 8080-8082"]);
         for (network, ports) in [("secret", "80"), ("h3", "8081/udp"), ("app2", "8083")] {
@@ -124,7 +123,6 @@ fn damaged_cluster() -> Cluster {
 
     for (node, network, service, ip) in [
         (3, &app, "db", "10.1.0.8"),
-        (4, &secret, "vault", "10.2.0.8"),
         // Only the second backend of this service is on the lost host.
         (2, &app, "web", "10.1.0.40"),
         (3, &app, "web", "10.1.0.80"),

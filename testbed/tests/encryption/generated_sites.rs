@@ -12,6 +12,7 @@ mod site;
 mod situations;
 mod step;
 mod traffic;
+mod wiretap;
 mod wiring;
 
 use std::{env, sync::Mutex, thread};

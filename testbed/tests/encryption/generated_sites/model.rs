@@ -73,10 +73,12 @@ pub(super) fn predict(site: &Site, network: Network, one: &Member, other: &Membe
 }
 
 /// Returns whether the operator has accepted that a pair's traffic is readable on the Internet. That
-/// takes `--encrypted=false`, and even then the hosts of one private network use that network.
+/// takes `--encrypted=false`, and even then two private addresses of one LAN use that LAN. A
+/// gateway's address is public: once it has changed, packets to the old one leave by the default route.
 pub(super) fn may_be_readable(site: &Site, network: Network, one: &Member, other: &Member) -> bool {
     let has_chosen_clear_text = network == Network::Plain && default_network(site) != network;
-    has_chosen_clear_text && !share_lan(site, one, other)
+    let are_private = one.local_public().is_none() && other.local_public().is_none();
+    has_chosen_clear_text && !(are_private && share_lan(site, one, other))
 }
 
 /// Returns the host that the others cannot find after `change`, until the operator runs

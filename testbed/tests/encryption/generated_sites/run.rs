@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_testbed::{Capture, Lab, Recording, Stop, eventually, pace};
+use weft_testbed::{Lab, Stop, eventually, pace};
 
 use super::{
     generator::Scenario,
@@ -16,14 +16,13 @@ use super::{
     site::{Member, Outage, Role, Site},
     step::{Absence, Change, Step},
     traffic::{Probe, Traffic},
+    wiretap::{self, ClearText, Wiretap},
     wiring,
 };
 
 /// The time that the cluster has to match the model. It is less than the two minutes for which
 /// conntrack keeps a UDP flow, so a recovery must not depend on the end of one.
 const DEADLINE: Duration = Duration::from_secs(90);
-/// A text that a host sends to its provider, to prove that the capture would show clear text.
-const CONTROL: &[u8] = b"<clear text on the Internet>";
 
 /// Runs `scenario`. An error has the seed, the topology, the steps and each host's state.
 pub(super) fn run(scenario: &Scenario) -> anyhow::Result<()> {
@@ -56,15 +55,15 @@ struct Run {
 
 impl Run {
     fn perform(&mut self, steps: &[Step]) -> anyhow::Result<()> {
-        let file = self.lab.dir().join("internet.pcap");
-        let capture = Capture::start(&self.lab.underlay_namespace(), "br0", "ip", file)?;
-        self.send_control()?;
+        let wiretap = Wiretap::start(&self.lab)?;
 
         self.set_up().context("before the first step")?;
         for (number, step) in (1..).zip(steps) {
             self.step(*step).with_context(|| format!("in step {number}"))?;
         }
-        self.check_capture(&capture.record()?)
+
+        self.send_to_provider(wiretap::LAST)?;
+        self.check_capture(&wiretap.finish()?)
     }
 
     fn set_up(&mut self) -> anyhow::Result<()> {
@@ -254,27 +253,23 @@ impl Run {
         Ok(())
     }
 
-    fn send_control(&self) -> anyhow::Result<()> {
+    fn send_to_provider(&self, text: &str) -> anyhow::Result<()> {
         let open = || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?);
         let public = self.site.members.iter().find_map(|member| Some((member, member.public?)));
         let (member, address) = public.context("the site has no public address")?;
 
         let socket = self.lab.host(member.host).inside(open)?;
-        socket.send_to(CONTROL, (address.provider(), 9))?;
+        socket.send_to(text.as_bytes(), (address.provider(), 9))?;
         Ok(())
     }
 
-    fn check_capture(&self, internet: &Recording) -> anyhow::Result<()> {
-        ensure!(internet.holding(CONTROL) > 0, "the capture has missed the control datagram");
-
+    fn check_capture(&self, internet: &ClearText) -> anyhow::Result<()> {
         let mut readable = Vec::new();
         for network in Network::BOTH {
             for (one, other) in self.site.pairs() {
                 if !model::may_be_readable(&self.site, network, one, other) {
                     let probes = Probe::between(network, one.host, other.host);
-                    readable.extend(
-                        probes.filter(|probe| internet.holding(probe.marker().as_bytes()) > 0),
-                    );
+                    readable.extend(probes.filter(|probe| internet.contains(&probe.marker())));
                 }
             }
         }

@@ -12,11 +12,11 @@ use std::{
 use anyhow::Context as _;
 use weft_testbed::{Container, Host, eventually, pace};
 
-use super::model::Network;
+use super::{model::Network, wiretap::PREFIX};
 
 const PORT: u16 = 7000;
 /// The sizes of the datagrams in bytes. The large one becomes fragments that fill the MTU.
-const SIZES: [usize; 2] = [64, 3000];
+const SIZES: [usize; 2] = [100, 3000];
 /// The time for which a round waits for datagrams that should arrive.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -122,9 +122,9 @@ impl Probe {
         directions.flat_map(move |(from, to)| SIZES.map(|bytes| Self { network, from, to, bytes }))
     }
 
-    /// Returns the text that every fragment of the probe contains.
+    /// Returns the text that the probe's payload repeats.
     pub(super) fn marker(self) -> String {
-        format!("<{self}>")
+        format!("{PREFIX}{self}>")
     }
 
     fn payload(self, round: u32) -> Vec<u8> {

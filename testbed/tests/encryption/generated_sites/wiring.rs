@@ -24,6 +24,7 @@ pub(super) fn build(site: &Site) -> anyhow::Result<Lab> {
     let hosts = site.members.len() + separate_routers(site).count();
     let lab = Lab::builder().hosts(hosts.try_into()?).build()?;
     lab.underlay_sh(PROVIDER)?;
+    lab.underlay_sh("ip link add nowhere type bridge")?;
     for lan in 0..site.lans.len() {
         lab.underlay_sh(&format!("ip link add lan{lan} up type bridge mcast_snooping 0"))?;
     }
@@ -66,11 +67,11 @@ pub(super) fn power_off(lab: &Lab, member: &Member) -> anyhow::Result<()> {
     lab.host(member.host).power_off()
 }
 
-/// Takes the member's links off their bridges. The host still has a carrier.
+/// Moves the member's links to a bridge that is down. The host still has a carrier.
 pub(super) fn isolate(lab: &Lab, member: &Member) -> anyhow::Result<()> {
-    lab.underlay_sh(&format!("ip link set p{} nomaster", member.host))?;
+    lab.underlay_sh(&format!("ip link set p{} master nowhere", member.host))?;
     if member.private.is_some() {
-        lab.underlay_sh(&format!("ip link set q{} nomaster", member.host))?;
+        lab.underlay_sh(&format!("ip link set q{} master nowhere", member.host))?;
     }
     Ok(())
 }

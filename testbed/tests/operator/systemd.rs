@@ -70,7 +70,9 @@ fn up_joins_through_a_stateless_firewall_and_waits_for_a_member() -> anyhow::Res
     let up =
         format!("echo {} | weft up --open-firewall --token-file -", one.sh("weft token create")?);
     two.exec(&["sh", "-c", &up])?.refused(1, &["has joined", "10.19.0.2", "`advertise`"])?;
-    two.exec(&["weft", "up"])?.refused(1, &["has joined", "10.19.0.2", "`advertise`"])?;
+    two.exec(&["sh", "-c", &up])?.refused(1, &["has joined", "10.19.0.2", "`advertise`"])?;
+    let without_token = two.sh("weft up")?;
+    ensure!(!without_token.contains("weft node add"), "{without_token}");
 
     // The remedy works, and the agent can open the ports under its unit.
     two.sh(&format!(

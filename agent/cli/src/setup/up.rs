@@ -30,9 +30,9 @@ use crate::Client;
 ///
 /// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
 /// other hosts with `weft node add HOST`, or join each with a token if there is no SSH access. If this
-/// host is already in a cluster, the command leaves its membership alone. Until a host that has joined
-/// reaches a member, the command waits 30 s for one and then fails. If Docker is running, it waits for
-/// Docker to add the cluster's networks, and warns if that times out.
+/// host is already in a cluster, the command leaves its membership alone. With --token-file, it fails
+/// unless the host reaches a member within 30 s. If Docker is running, it waits for Docker to add the
+/// cluster's networks, and warns if that times out.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   h1# weft up --open-firewall
@@ -82,6 +82,7 @@ impl Up {
 
         let state_dir = self.node.state_dir.clone();
         let is_over_ssh = self.over_ssh;
+        let has_token = self.token_file.is_some();
         let firewall_flag = self.open_firewall.then_some("--open-firewall");
         let mut firewall_config = None;
         if self.open_firewall {
@@ -104,7 +105,8 @@ impl Up {
             let address = dial_address(&config)?;
             Message::Dial { address }.send(out.verbatim())?;
             first_contact::wait_for_issuer(agent, address).await?;
-        } else if is_joining {
+        } else if is_joining && has_token {
+            // After `weft join`, a plain `weft up` may start the agent while no member is up.
             first_contact::wait(agent, status.node.address).await?;
         }
 

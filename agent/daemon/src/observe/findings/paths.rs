@@ -9,7 +9,7 @@ use weft_api::types::FindingId;
 use weft_control::cluster::Cluster;
 use weft_desired::{HostRoute, PathFaults};
 use weft_findings::lists::first_few;
-use weft_model::{CollectTree as _, NodeId};
+use weft_model::{CollectTree as _, Node, NodeId, is_public};
 use weft_shell::command;
 use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 
@@ -211,11 +211,25 @@ impl<'a> Paths<'a> {
     fn unexplained(&self, nodes: &BTreeSet<NodeId>, port: u16, required: &str) -> String {
         let first = nodes.first().map_or_default(|node| self.cluster.node_name(*node));
         format!(
-            "run `{}` to look for a cause on both hosts; UDP port {port} must be open \
+            "{}run `{}` to look for a cause on both hosts; UDP port {port} must be open \
              {required}, and in any firewall between the hosts{}",
+            self.own_nat_advice(nodes),
             command!("weft ping {}", first),
             self.hints(nodes)
         )
+    }
+
+    /// Returns the advice that comes first if this host is private and one of `nodes` is public. A
+    /// NAT in front of this host is then likely, but only the peer can see it in the packets.
+    fn own_nat_advice(&self, nodes: &BTreeSet<NodeId>) -> &'static str {
+        let is_private = |node: &Node| !is_public(node.vtep.ip());
+        let mut peers = nodes.iter().filter_map(|node| self.cluster.node(*node));
+        if self.cluster.node(self.me).is_some_and(is_private) && !peers.all(is_private) {
+            "if this host is behind NAT, which VXLAN cannot cross, run `weft network update NAME \
+             --encrypted`; otherwise "
+        } else {
+            ""
+        }
     }
 
     /// Returns extra troubleshooting advice for lost packets to `nodes`, to append to a remedy.
@@ -398,6 +412,30 @@ mod tests {
             "{found:?}"
         );
         assert!(found[0].1.contains("--encrypted"), "{found:?}");
+    }
+
+    #[test]
+    fn private_host_names_nat_before_the_firewall_of_a_public_peer() {
+        let remedy = |peer: &str| {
+            let cluster = Builder::default()
+                .node(1)
+                .node(2)
+                .change_node(1, |node| node.vtep = "192.168.1.10".parse().unwrap())
+                .change_node(2, |node| node.vtep = peer.parse().unwrap())
+                .build();
+            let readings = Paths {
+                me: node_id(1),
+                cluster: &cluster,
+                paths: &[path(2, VxlanPathState::NotReceived)].into(),
+                faults: &PathFaults::new(),
+                seen: BTreeMap::new(),
+                relayed: BTreeSet::new(),
+            };
+            readings.findings().next().unwrap().remedy
+        };
+
+        assert!(remedy("203.0.113.2").starts_with("if this host is behind NAT"));
+        assert!(!remedy("192.168.1.11").contains("NAT"));
     }
 
     #[test]

@@ -157,7 +157,9 @@ impl Plan {
         if !can_be_dialled || !self.has_missed_issuer(&error) {
             let advice = format!(
                 "This host's address {ip} is private; if the issuer is behind NAT, repeat the \
-                 command with --advertise and the address at which the issuer can reach this host"
+                 command with --advertise and the address at which the issuer can reach this host. If \
+                 both are behind NAT, make a public member an issuer with `weft issuer add NODE`, and \
+                 add this host from there"
             );
             return Err(self.explain(error, &advice));
         }
@@ -180,12 +182,18 @@ impl Plan {
         }
     }
 
-    /// Returns whether the issuer may be able to dial `ip`. A private address counts only if the
-    /// operator has chosen it and the issuer's is private too. Otherwise this host is probably behind
-    /// NAT, and a carried request would hide its public address from the check for plain networks.
+    /// Returns whether the issuer may be able to dial `ip`.
+    ///
+    /// A private address must be the operator's choice. Otherwise this host is probably behind NAT,
+    /// and a carried request would hide its public address from the check for plain networks. The
+    /// issuer must also be at another site, because a silent neighbour has a closed firewall, which
+    /// would stop plain networks too.
     fn can_be_dialled_at(&self, ip: IpAddr) -> bool {
-        let is_issuer_public = self.token.seeds.first().is_some_and(|seed| is_public(seed.ip()));
-        is_public(ip) || (self.is_chosen && !is_issuer_public)
+        let is_issuer_behind_nat = self.token.seeds.first().is_some_and(|seed| {
+            let route = self.routes.get(seed);
+            !is_public(seed.ip()) && route.is_none_or(|route| route.may_end_at_nat(seed.ip()))
+        });
+        is_public(ip) || (self.is_chosen && is_issuer_behind_nat)
     }
 
     /// Joins over a connection to a seed. The outer error means that the attempt could not start.
@@ -315,7 +323,8 @@ impl Plan {
         if issuer.is_ipv4() == own.is_ipv4() {
             return format!(
                 "this host has no route to the issuer at {issuer}; connect it to the issuer's \
-                 network or VPN"
+                 network or VPN, or if the issuer is behind NAT, run `weft node add --advertise \
+                 PUBLIC_ADDRESS root@HOST` on it"
             );
         }
 

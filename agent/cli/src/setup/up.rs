@@ -31,7 +31,7 @@ use crate::Client;
 /// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
 /// other hosts with `weft node add HOST`, or join each with a token if there is no SSH access. If this
 /// host is already in a cluster, the command leaves its membership alone. With --token-file, it fails
-/// unless the host reaches a member within 30 s. If Docker is running, it waits for Docker to add the
+/// if a new member reaches no other within 30 s. If Docker is running, it waits for Docker to add the
 /// cluster's networks, and warns if that times out.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:

@@ -46,12 +46,20 @@ fn between(cluster: &Cluster, me: NodeId, peer: NodeId) -> Option<Cause> {
         return None;
     }
 
+    // A record does not show whether its public address is a cloud's, which accepts any packet, or
+    // a router's.
+    let remedy = if has_public_address(local) || has_public_address(remote) {
+        "unless one is a cloud server (1:1 NAT) or they share a private network, start or add a host \
+         that both can reach"
+    } else {
+        "if they are at different sites, start or add a host that both can reach"
+    };
     Some(Cause {
         evidence: format!(
-            "{} and {} are both behind NAT, and no public host is up to relay between them",
+            "{} and {} are both behind NAT, and no third host is up to relay between them",
             local.name, remote.name
         ),
-        remedy: "if they are at different sites, start or add a host that both can reach".into(),
+        remedy: remedy.into(),
     })
 }
 

@@ -6,7 +6,7 @@ use std::{
 
 use weft_model::Suite;
 use weft_test_support::wait::eventually;
-use weft_tunnel::{DropReason, Forwarding, Offload, OffloadState, OffloadSwitches};
+use weft_tunnel::{DropReason, Forwarding, Offload, OffloadState, OffloadStatus, OffloadSwitches};
 
 use crate::{
     lab::{Host, Lab, Options, Underlay, forwarding, inner_v4, inner_v6, network, node},
@@ -80,29 +80,23 @@ fn offloads_follow_switches() {
         let [one, two] = [lab.host(1), lab.host(2)];
         stream::tcp(&one.container, &two.container, &inner_v4(2), 8 << 20);
 
-        let status = |host: &Host| {
-            let status = host.tunnel.status();
-            let wanted =
-                eventually(Duration::from_mins(1), "the offloads match the switches", || {
-                    let shown = status.borrow().clone();
-                    let used = shown.offloads.iter().any(|offload| offload.used > 0);
-                    (used == switches.tap_tso).then_some(shown).ok_or("they differ")
-                });
-            wanted.unwrap_or_else(|_| panic!("{:#?}", status.borrow().offloads)).offloads.clone()
-        };
         for (host, offload) in [
             (one, Offload::TapTso),
             (one, Offload::UdpSegment),
             (two, Offload::UdpGro),
             (two, Offload::TapTso),
         ] {
-            let all = status(host);
-            let one = all.iter().find(|status| status.offload == offload).unwrap();
-            if switches.allows(offload) {
-                assert!(one.state.is_on() && one.used > 0, "{one:?}")
-            } else {
-                assert_eq!((&one.state, one.used), (&OffloadState::Off, 0))
-            }
+            // Wait for this offload's own counter, because the status is published periodically.
+            eventually(Duration::from_mins(1), "the offload matches its switch", || {
+                let status = offload_status(host, offload);
+                let matches_switch = if switches.allows(offload) {
+                    status.state.is_on() && status.used > 0
+                } else {
+                    status.state == OffloadState::Off && status.used == 0
+                };
+                matches_switch.ok_or(format!("{status:?}"))
+            })
+            .unwrap();
         }
     }
 }
@@ -118,10 +112,7 @@ fn transfer_survives_a_card_that_loses_batches() {
          udp length > 1500 drop\n }\n }",
     );
 
-    let state = |host: &Host| {
-        let offloads = host.tunnel.status().borrow().offloads.clone();
-        offloads.into_iter().find(|status| status.offload == Offload::UdpSegment).unwrap().state
-    };
+    let state = |host| offload_status(host, Offload::UdpSegment).state;
     eventually(Duration::from_mins(1), "host 1 stops sending batches", || {
         one.reaches(2);
         matches!(state(one), OffloadState::FellBack(_)).ok_or("it still sends them")
@@ -130,6 +121,11 @@ fn transfer_survives_a_card_that_loses_batches() {
 
     stream::tcp(&one.container, &two.container, &inner_v4(2), 4 << 20);
     assert_eq!(state(two), OffloadState::On);
+}
+
+fn offload_status(host: &Host, offload: Offload) -> OffloadStatus {
+    let offloads = host.tunnel.status().borrow().offloads.clone();
+    offloads.into_iter().find(|status| status.offload == offload).unwrap()
 }
 
 #[test]

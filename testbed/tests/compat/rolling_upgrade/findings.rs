@@ -40,7 +40,8 @@ fn both_releases_show_each_others_findings_once() -> anyhow::Result<()> {
 
     for host in [upgraded, waiting] {
         eventually(TIMEOUT, "status has the findings of both releases", || {
-            let status = host.weft("status --all")?.stdout;
+            // Only a terminal gets the findings grouped by cause.
+            let status = host.weft_on_terminal("status --all", "")?.stdout;
             for expected in [
                 "error on h1: published port 0.0.0.0:8081/tcp",
                 "error on h2: published port 0.0.0.0:8082/tcp",

@@ -23,7 +23,7 @@ PREVIOUS_RELEASE ?= b1ef0b82
 WITH_PREVIOUS = set -a && WEFT_PREVIOUS=$$(testbed/programs/build-release $(PREVIOUS_RELEASE)) &&
 
 LAB = testbed/src/*
-COMPOSE_TUTORIAL = docs/guides/compose.md
+COMPOSE_TUTORIAL = docs/*/compose.md
 # The sources of the lab and of the given folders of testbed/tests.
 tests = $(LAB) $(1:%=testbed/tests/%/*)
 
@@ -64,7 +64,7 @@ record-facts: deps engine-deps application-deps current-programs lab-build ## Re
 	$(SUITE) 'ignored(test-deploy) & test(facts_of_deployments)'
 
 RELEASE_SUITES += test-deploy
-test-deploy.reads = $(call tests,docker) docs/*/compose*.md deploy/examples/redis-sentinel/* docs/guides/outside-access.md
+test-deploy.reads = $(call tests,docker) docs/*/compose*.md README.md deploy/examples/redis-sentinel/* docs/guides/outside-access.md
 test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and a sample of interruptions; SEED=... repeats a run
 	@deploy/deps.sh ssh registry web
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \

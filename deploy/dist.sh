@@ -1,13 +1,12 @@
 #!/bin/sh
-# Builds the release files in DIR: static binaries and packages for this host's architecture and
-# for arm64, a container image for this host's architecture, licence texts, SBOMs and checksums.
-# Fails if lintian or rpmlint reports an error.
-# Set WEFT_ALSO_FOR to the empty string to skip arm64.
+# Builds the release files for this host's architecture in DIR: a static binary, packages, a
+# container image, licence texts, SBOMs and checksums. Fails if lintian or rpmlint reports an error.
+# WEFT_ALSO_FOR=aarch64 adds a static binary and packages for arm64.
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
 dir=${1:?usage: dist.sh DIR}
 native=$(uname -m)
-other=${WEFT_ALSO_FOR-aarch64}
+other=${WEFT_ALSO_FOR:-}
 case $other in
   "$native") other= ;;
   aarch64 | '') ;;

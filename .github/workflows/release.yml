@@ -25,6 +25,8 @@ jobs:
           .ci/tools
           target/tools/bin/cargo-deny check advisories
       - run: make dist
+        env:
+          WEFT_ALSO_FOR: aarch64
       - run: make test-reproducible
       - uses: actions/upload-artifact@v6
         with:

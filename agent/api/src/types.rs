@@ -24,11 +24,11 @@ use std::{
 use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_control::request::SettingLists;
 pub use weft_control::request::{
     Attach, CreateNetwork, CreateService, PortRequest, PublishedPort, Sandbox, SpaceStatus,
     UpdateNetwork, UpdateService, Vip,
 };
+use weft_control::request::{Description, SettingLists};
 use weft_model::{
     DnsName, EndpointId, Label, Labels, MacAddr, Network, NetworkId, NodeId, SandboxId, Sealing,
     Suite, VtepAddr,
@@ -37,7 +37,7 @@ use weft_model::{
 pub use self::cluster_findings::{ClusterFindings, FindingText, SharedFinding, UnknownNode};
 pub use self::drain::{Drain, DrainPeer, DrainStatus, DrainStopping, Exited, WaitedFor};
 pub use self::dry_run::{
-    ClosedPort, ClosedToHosts, DryRun, DryRunOutcome, NameRefusal, RefusedChange,
+    ClosedPort, ClosedToHosts, DryRun, DryRunOutcome, NameRefusal, RefusedChange, ReplacedLabels,
 };
 pub use self::encryption::{DefaultEncryption, EncryptNetwork, HostFault, TunnelTest};
 pub use self::events::Event;
@@ -152,6 +152,18 @@ pub struct EndpointStatus {
     pub group: ReplicaGroup,
 }
 
+impl EndpointStatus {
+    /// Returns the names and labels by which services and policies select the endpoint.
+    pub fn description(&self) -> Description {
+        Description {
+            name: self.name.clone(),
+            aliases: self.aliases.clone(),
+            service: self.service.clone(),
+            labels: self.labels.clone(),
+        }
+    }
+}
+
 /// The names that a container shares with its replicas and its replacements.
 #[derive(
     Clone, Debug, Default, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
@@ -218,6 +230,12 @@ pub struct NodeStatus {
     pub version: String,
     pub underlay_mtu: u16,
     pub endpoints: usize,
+    /// The number of containers that those endpoints belong to. `weft expose` adds none.
+    #[serde(default)]
+    pub containers: usize,
+    /// Whether the host is alive, but its agent has stopped responding.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub agent_stopped: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
     /// Whether the local agent can reach this node's agent only through a relay node.

@@ -2,6 +2,6 @@
 
 pub(crate) mod publish;
 pub(crate) mod service;
-pub(crate) mod declaration;
+mod replaced_labels;
 mod health_options;
 mod service_flags;

@@ -2,8 +2,10 @@
 //! refusal. The CLI and the simulator execute them.
 
 mod run;
+mod bare_names;
 mod plan;
-mod edited_policies;
+mod ownership;
+mod undeclared;
 mod batch;
 mod step;
 mod keys;
@@ -15,16 +17,17 @@ use weft_model::{Label, Network};
 pub use self::{
     batch::Batch,
     keys::{Keys, of_network, of_policy, of_service, of_settings},
-    plan::{Plan, Undeclared, describes, plan},
+    plan::{Plan, describes, plan},
     run::{Failure, Next, RETRY_DELAY, Run},
     step::{Change, Step},
+    undeclared::Undeclared,
 };
-use crate::request::{CreateNetwork, CreateService, PolicyFields, SettingLists};
+use crate::request::{CreateNetwork, CreateService, Description, PolicyFields, SettingLists};
 
 /// The label that names the owner of a network or service that `weft apply` created.
 pub const OWNER_LABEL: &str = "weft.apply";
 /// The owner of the objects from a file without an `owner` key.
-const DEFAULT_OWNER: &str = "default";
+pub const DEFAULT_OWNER: &str = "default";
 
 /// The parsed contents of a file for `weft apply`.
 #[derive(Clone, Debug)]
@@ -69,7 +72,8 @@ pub struct Place {
 pub struct Options {
     /// Whether to remove the objects that the file owns and no longer declares.
     pub prune: bool,
-    /// Whether the file owns the services and policies on its networks that have no owner.
+    /// Whether the file owns the services and policies on its networks that have no owner, and
+    /// takes over those of the default owner that it declares.
     pub adopt: bool,
 }
 
@@ -84,7 +88,7 @@ pub struct Existing {
     pub settings: SettingLists,
     /// Whether the network's containers may read the metrics.
     pub metrics: bool,
-    pub endpoints: usize,
+    pub containers: Vec<Description>,
     pub services: Vec<CreateService>,
     pub policies: Vec<(Label, PolicyFields)>,
 }

@@ -37,6 +37,7 @@ mod requests;
 mod port_changes;
 mod service_batch;
 mod services;
+mod bare_names;
 mod attach;
 mod previous_addresses;
 mod lookup;
@@ -419,8 +420,8 @@ impl Controller {
             }
             Request::NoteEnded { network, name } => self.note_ended(&network, &name).map(done),
             // A batch stops at its first refusal, and reports how many changes succeeded.
-            Request::AddPolicies { network, policies, owner } => {
-                Ok(Answer::Made(self.add_policies(&network, &policies, &owner)))
+            Request::AddPolicies { network, policies, owner, later } => {
+                self.add_policies(&network, &policies, &owner, later).map(Answer::Made)
             }
             Request::RemovePolicies { network, names } => {
                 let remove = |name| self.remove_policy(&network, name).ok();

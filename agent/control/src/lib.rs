@@ -19,7 +19,9 @@
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 mod controller;
+pub mod captures;
 pub mod apply;
+mod binding;
 pub mod validate;
 pub mod projection;
 pub mod names;

@@ -4,6 +4,7 @@
 //! each request as an [`Event`](crate::Event) and receives the response as an
 //! [`Effect`](crate::Effect).
 
+mod planned;
 mod policy_fields;
 
 use std::{
@@ -22,7 +23,10 @@ use weft_model::{
     Spread, Subnet, parse,
 };
 
-pub use self::policy_fields::PolicyFields;
+pub use self::{
+    planned::{Planned, PlannedOnNetwork},
+    policy_fields::PolicyFields,
+};
 use crate::{
     floating_claim::FloatingReading,
     limits::{MAX_PORTS, label_bytes, refuse_bulk, too_many_ports},
@@ -147,11 +151,14 @@ pub enum Request {
         network: String,
         name: Label,
     },
-    /// Adds policies with an owner in order, and stops before the first that would be refused.
+    /// Adds policies with an owner in order, and stops before the first that would be refused. Fails
+    /// if that is the first of all.
     AddPolicies {
         network: String,
         policies: Vec<PolicyFields>,
         owner: Label,
+        /// The changes that the client makes next. The policies are judged by the result of all.
+        later: Planned,
     },
     /// Removes policies in order, and stops before the first that does not exist.
     RemovePolicies {
@@ -686,6 +693,9 @@ impl Attach {
 
 /// The label that makes a container a backend of the named service.
 pub const SERVICE_LABEL: &str = "weft.service";
+/// The reserved label of a Docker container whose default route uses a network of another driver.
+/// Its value names the networks that may have the route.
+pub const OTHER_ROUTE_LABEL: &str = "weft.engine.route";
 
 /// Returns whether the kernel accepts `name` (`dev_valid_name()` in net/core/dev.c). Also rejects
 /// `lo`, which exists in every namespace.
@@ -743,6 +753,16 @@ impl ServiceOrder {
             | Self::Publish { name, .. }
             | Self::Unpublish { name, .. }
             | Self::Remove(name) => name.clone(),
+        }
+    }
+
+    pub(crate) fn service_mut(&mut self) -> &mut Label {
+        match self {
+            Self::Create(create) => &mut create.name,
+            Self::Update { name, .. }
+            | Self::Publish { name, .. }
+            | Self::Unpublish { name, .. }
+            | Self::Remove(name) => &mut name.service,
         }
     }
 }

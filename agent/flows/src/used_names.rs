@@ -1,7 +1,7 @@
 //! Derives the lookup policies that containers need so that the external names which they have used
 //! still resolve after a policy change. Performs no I/O.
 //!
-//! A container with a domain policy and no other egress can resolve only the names that its
+//! A container with no egress, or with a domain policy, can resolve only the names that its
 //! policies list. A lookup policy (`--resolve`) lets it resolve a name, without allowing
 //! connections to the name's addresses.
 
@@ -20,13 +20,15 @@ use weft_api::types::{
 use weft_control::{
     cluster::Cluster,
     limits::{MAX_DOMAINS, MAX_FIELD_BYTES},
-    projection::refusing_name,
+    projection::{gives_egress, refusing_name},
 };
 use weft_model::{
-    CollectTree as _, Domain, Egress, Endpoint, Network, Policy, PolicyAction, Selector,
+    CollectTree as _, Domain, Egress, Endpoint, Network, Policy, PolicyAction, PolicyPorts,
+    Selector,
 };
 
 use crate::{
+    exception::exact,
     suggest::{Hints, looks_generated},
     verdicts::{Containers, selector_text, service},
 };
@@ -61,7 +63,7 @@ pub fn name_refusals(
         // Offer no policies for a very long list of names. Such a list may come from a container
         // that tunnels data through DNS, so the operator must review it.
         let policies = if names.len() <= MAX_DOMAINS {
-            policies(&source, names.iter().copied())
+            policies(&exact(&source), names.iter().copied())
         } else {
             Vec::new()
         };
@@ -143,11 +145,9 @@ fn add_to_section(
     // Find the lookups that DNS would refuse once the suggested policies are applied.
     let suggested = suggestion.policies.iter().map(|entry| &entry.policy);
     let existing = cluster.policies(network.id).map(|(_, policy)| policy);
-    let name_policies: Vec<_> = suggested
-        .chain(existing)
-        .filter(|policy| policy.has_domains() || policy.is_lookup())
-        .collect();
-    let refused = lookups.iter().filter(|lookup| is_refused(cluster, &name_policies, lookup));
+    let egress_policies: Vec<_> =
+        suggested.chain(existing).filter(|policy| policy.is_egress()).collect();
+    let refused = lookups.iter().filter(|lookup| is_refused(cluster, &egress_policies, lookup));
     let Triage { allowed, omitted } = Triage::of(refused);
 
     let new = allowed.into_iter().flat_map(|(source, names)| policies(source, names));
@@ -209,9 +209,21 @@ fn set_lookup_evidence<'a>(
 
 /// Returns whether `policies` restrict the source of `lookup` to listed names, and do not list its name.
 fn is_refused(cluster: &Cluster, policies: &[&Policy], lookup: &Lookup<'_>) -> bool {
-    let mut applying = policies.iter().filter(|policy| selects(cluster, policy, lookup));
-    let is_restricted = applying.clone().any(|policy| policy.has_domains());
-    is_restricted && !applying.any(|policy| policy.resolves(lookup.name))
+    let applying: Vec<_> =
+        policies.iter().filter(|policy| selects(cluster, policy, lookup)).collect();
+
+    let has_domains = applying.iter().any(|policy| policy.has_domains());
+    let has_no_egress = applying.iter().any(|policy| denies_all_egress(policy))
+        && !applying.iter().any(|policy| gives_egress(policy));
+    let is_listed = applying.iter().any(|policy| policy.resolves(lookup.name));
+    (has_domains || has_no_egress) && !is_listed
+}
+
+/// Returns whether `policy` denies its sources every port of every address in some family.
+fn denies_all_egress(policy: &Policy) -> bool {
+    let is_enforced_deny = policy.action == PolicyAction::Deny && !policy.audit;
+    let has_whole_family = policy.ranges().iter().any(|range| range.net().prefix_len() == 0);
+    is_enforced_deny && policy.ports == PolicyPorts::All && has_whole_family
 }
 
 /// Explains why the file does not allow `lookups`, which have the same source and name.

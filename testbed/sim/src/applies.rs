@@ -258,7 +258,7 @@ pub(crate) fn manifest(names: [&str; 2]) -> Manifest {
             .map(|it: Value| (Place::default(), from_value(it).expect(valid)))
             .collect(),
     };
-    Manifest { owner: None, networks: vec![entry], ends: Vec::new() }
+    Manifest { owner: "shop".parse().ok(), networks: vec![entry], ends: Vec::new() }
 }
 
 /// Returns the file's network as the API reports it.
@@ -273,7 +273,7 @@ fn current(cluster: &Cluster) -> Current {
         network: cluster.with_docker_labels(network),
         settings: Default::default(),
         metrics: false,
-        endpoints: 0,
+        containers: Vec::new(),
         services: cluster.services(network.id).filter_map(service).collect(),
         policies: cluster
             .policies(network.id)

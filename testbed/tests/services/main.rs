@@ -1,6 +1,7 @@
 //! Services: VIPs, published ports, health checks and draining.
 
 mod allow_from;
+mod bare_names;
 mod conflicts;
 mod docker_api;
 mod drain;

@@ -2,6 +2,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_control::{
+    request::{CreateService, Vip},
+    services::options::Options,
+};
 use weft_model::{
     Check, EndpointId, Label, Labels, NetworkId, NodeId, Prefer, Publication, ServicePort, Source,
     Spread,
@@ -47,6 +51,26 @@ pub struct ServiceStatus {
     /// The projects of the backends, as they are written after the service's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub projects: BTreeSet<String>,
+}
+
+impl ServiceStatus {
+    /// Returns the request that declares the service with its current settings. For a service that is
+    /// not declared yet, the request also asks for an automatic VIP.
+    pub fn declaration(&self) -> CreateService {
+        let request = CreateService {
+            vip: match self.mode {
+                ServiceMode::Dnsrr => Vip::None,
+                ServiceMode::Vip if !self.vips.is_empty() => Vip::Addresses(self.vips.clone()),
+                ServiceMode::Vip | ServiceMode::Implied => Vip::Auto,
+            },
+            ports: self.ports.clone(),
+            check: self.check.clone(),
+            published: self.published.iter().map(|port| port.publication).collect(),
+            labels: self.labels.clone(),
+            ..CreateService::new(self.name.clone(), self.network.to_string())
+        };
+        Options::of(self).applied_to(request)
+    }
 }
 
 /// The way in which DNS resolves a service's name.

@@ -11,6 +11,7 @@ use weft_api::{
     types::{DryRun, DryRunOutcome, NameRefusal, PolicyStatus},
 };
 use weft_control::apply::{Change, Manifest};
+use weft_model::NO_PROJECT;
 use weft_shell::command;
 use weft_terminal::output;
 
@@ -32,7 +33,11 @@ pub(crate) async fn before_removal(
         name: status.name.clone(),
     });
     let request = DryRun { changes: changes.collect(), flows: false };
-    let outcome = agent.dry_run(&request).await?;
+    let outcome = match agent.dry_run(&request).await {
+        // Leave the decision to the real request, or the policy could never be removed.
+        Err(error) if error.is_rejected() => return Ok(Vec::new()),
+        outcome => outcome?,
+    };
 
     let mut refusals = outcome.name_refusals;
     for refusal in &mut refusals {
@@ -50,8 +55,11 @@ pub(crate) fn is_declared(refusal: &NameRefusal, manifest: &Manifest) -> bool {
     for entry in &manifest.networks {
         for (_, policy) in &entry.policies {
             let covers_network = policy.from.is_any() && entry.request.name == refusal.network;
+            // A source outside any project is listed under its bare name.
+            let mut from = policy.from.clone();
+            from.labels.retain(|key, value| (key.as_str(), value.as_str()) != NO_PROJECT);
             if policy.to_policy().is_lookup()
-                && (covers_network || policy.from.to_string() == refusal.source)
+                && (covers_network || from.to_string() == refusal.source)
             {
                 return true;
             }

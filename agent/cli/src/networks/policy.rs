@@ -38,6 +38,9 @@ enum Command {
   weft policy allow appnet --from role=api --to-domain api.example.com --port 443")]
     Allow(Rule),
     /// Deny connections, unless an allow policy matches them
+    ///
+    /// The command refuses a deny that would not hold: one that lies wholly within an allow, that
+    /// matches no container, or whose containers have another way out.
     #[command(after_help = "Examples:
   weft policy deny appnet --from web.shop --to db.shop --dry-run
   weft policy deny appnet --to env=prod,role=db --audit
@@ -53,6 +56,9 @@ enum Command {
         /// List the observed flows that the policy would break, without adding it
         #[arg(long, conflicts_with = "audit")]
         dry_run: bool,
+        /// Add the policy although it matches no container yet, ahead of a deployment
+        #[arg(long)]
+        force: bool,
     },
     Learn(Learn),
     Suggest(Suggest),
@@ -118,7 +124,7 @@ pub(crate) struct Rule {
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr"])]
     to_domain: Vec<Domain>,
     /// Allow only DNS queries for this name, and no connections. '*' lets the sources resolve all
-    /// names despite their domain policies. In a deny policy, it blocks nothing, and dismisses the
+    /// names despite an egress deny. In a deny policy, it blocks nothing, and dismisses the
     /// finding name-refused. Repeatable
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr", "to_domain", "port"])]
     resolve: Vec<Resolvable>,
@@ -134,13 +140,20 @@ pub(crate) struct Rule {
 impl Policy {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
-            Command::Allow(rule) => rule.add(PolicyAction::Allow, false, agent, out).await,
-            Command::Deny { mut rule, dry_run: true, .. } => {
-                let policy = rule.resolve(PolicyAction::Deny, false, agent).await?;
-                broken_flows::of_policy(agent, &rule.network, policy, out).await
+            Command::Allow(mut rule) => {
+                let policy = rule.resolve(PolicyAction::Allow, false, agent).await?;
+                add(&rule.network, policy, agent, out).await
             }
-            Command::Deny { rule, audit, .. } => {
-                rule.add(PolicyAction::Deny, audit, agent, out).await
+            Command::Deny { mut rule, audit, dry_run, force } => {
+                let policy = rule.resolve(PolicyAction::Deny, audit, agent).await?;
+                if !force {
+                    policy_trial::refuse_unmatched(agent, &rule.network, &policy).await?;
+                }
+                if dry_run {
+                    broken_flows::of_policy(agent, &rule.network, policy, out).await
+                } else {
+                    add(&rule.network, policy, agent, out).await
+                }
             }
             Command::Learn(learn) => learn.run(agent, out).await,
             Command::Suggest(suggest) => suggest.run(agent, out).await,
@@ -215,18 +228,6 @@ impl Rule {
         }
         self.to_request(action, audit)
     }
-
-    async fn add(
-        mut self,
-        action: PolicyAction,
-        audit: bool,
-        agent: &Client,
-        out: &mut Output<'_>,
-    ) -> anyhow::Result<()> {
-        let policy = self.resolve(action, audit, agent).await?;
-        selectors::refuse_replica_names(agent, &self.network, &policy).await?;
-        add(&self.network, policy, agent, out).await
-    }
 }
 
 async fn remove(
@@ -281,6 +282,7 @@ async fn add(
 
     let policies = agent.policies(Some(network)).await.unwrap_or_default();
     if let Some(added) = policies.iter().find(|status| status.name == name) {
+        selectors::report_binding(&policy, &added.policy);
         warn_of_added(agent, added, &policies).await;
     }
     Ok(())
@@ -289,7 +291,10 @@ async fn add(
 /// Warns if `added`, which is one of its network's `policies`, may not have the intended effect.
 async fn warn_of_added(agent: &Client, added: &PolicyStatus, policies: &[PolicyStatus]) {
     let name = &added.name;
-    warn_of_selectors(agent, std::slice::from_ref(added)).await;
+    // The selectors of an enforced deny have been checked before it was added.
+    if added.policy.action == PolicyAction::Allow || added.policy.audit {
+        warn_of_selectors(agent, std::slice::from_ref(added)).await;
+    }
     warn_of_open_family(agent, added, policies).await;
 
     // An audit observes only the connections that get through, so a default deny makes it useless.

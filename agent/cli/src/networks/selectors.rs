@@ -7,8 +7,8 @@ use anyhow::bail;
 use weft_api::types::{EndpointStatus, PolicyFields, ResolvedAddress};
 use weft_host::container::labels::{readable, stable_selector};
 use weft_model::{
-    CollectTree as _, DnsName, Label, NO_PROJECT, PolicyAction, QualifiedName, Selector,
-    project_labels, project_of,
+    CollectTree as _, DnsName, Label, NO_PROJECT, QualifiedName, Selector, project_labels,
+    project_of,
 };
 use weft_terminal::output;
 
@@ -100,41 +100,17 @@ fn selectors_of(answer: &ResolvedAddress, endpoints: &[EndpointStatus]) -> Vec<S
     }
 }
 
-/// Rejects an enforced deny `policy` that selects a replica by its DNS name, such as `db-on-h2`.
-/// Selectors do not match such names, so the policy would deny nothing.
-pub(crate) async fn refuse_replica_names(
-    agent: &Client,
-    network: &str,
-    policy: &PolicyFields,
-) -> anyhow::Result<()> {
-    if policy.action != PolicyAction::Deny || policy.audit {
-        return Ok(());
-    }
-
-    for given in [&policy.from, &policy.to] {
-        let Some(name) = &given.name else { continue };
-        if !name.as_str().contains("-on-") {
-            continue;
-        }
-
-        let status = agent.network(network).await?;
-        if let Some(replica) =
-            status.endpoints.iter().find(|endpoint| replica_name(endpoint) == *name)
-            && !status.endpoints.iter().any(|endpoint| selects(given, endpoint))
-        {
-            bail!(
-                "{name} is a DNS name but not a selector, so the policy would deny nothing; use {} \
-                 for all replicas, or a label that only this one has",
-                selector(replica).unwrap_or_else(|| replica.name.to_string())
-            );
+/// Reports each bare name in the `given` policy that is bound to a project in the `stored` one.
+pub(crate) fn report_binding(given: &PolicyFields, stored: &PolicyFields) {
+    for (given, stored) in [(&given.from, &stored.from), (&given.to, &stored.to)] {
+        if given != stored {
+            output::report(format_args!("{given} stands for the selector {stored}"));
         }
     }
-    Ok(())
 }
 
-/// Returns a warning for each selector of `policy` that matches several projects on `network`, or
-/// is only a DNS name. Each entry has the key, `from` or `to`, and a text that starts with the
-/// selector.
+/// Returns a warning for each selector of `policy` that is only a DNS name on `network`. Each entry
+/// has the key, `from` or `to`, and a text that starts with the selector.
 pub(crate) fn warnings(
     policy: &PolicyFields,
     network: &Label,
@@ -151,27 +127,18 @@ pub(crate) fn warnings(
 fn warning(given: &Selector, network: &Label, endpoints: &[EndpointStatus]) -> Option<String> {
     let text = given.to_string();
     let endpoints = endpoints.iter().filter(|endpoint| endpoint.network == *network);
-    let selected: Vec<_> = endpoints.clone().filter(|endpoint| selects(given, endpoint)).collect();
-    let projects: BTreeSet<_> =
-        selected.iter().map(|endpoint| project_labels(&endpoint.labels)).collect_tree();
+    if endpoints.clone().any(|endpoint| selects(given, endpoint)) {
+        return None;
+    }
 
-    // `intended` has the containers that the user probably meant, whose selectors are suggested.
-    let (problem, intended) = match projects.len() {
-        0 => {
-            let named = endpoints.filter(|endpoint| has_dns_name(endpoint, &text));
-            ("is a DNS name but not a selector", named.collect())
-        }
-        1 => return None,
-        _ => ("matches containers of several projects", selected),
-    };
-
-    let mut better: BTreeSet<_> = intended.into_iter().filter_map(selector).collect_tree();
+    let named = endpoints.filter(|endpoint| has_dns_name(endpoint, &text));
+    let mut better: BTreeSet<_> = named.filter_map(selector).collect_tree();
     better.remove(&text);
     if better.is_empty() {
         return None;
     }
     let hint = better.into_iter().collect::<Vec<_>>().join(" or ");
-    Some(format!("{text} {problem} on network {network}; use {hint}"))
+    Some(format!("{text} is a DNS name but not a selector on network {network}; use {hint}"))
 }
 
 /// Returns whether `name` is an alias of `endpoint`, or its `NAME-on-NODE`.
@@ -234,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_name_gets_the_selectors_that_were_meant() {
+    fn dns_name_gets_the_selector_that_was_meant() {
         let app = network(1, "app");
         let endpoints = [
             ("web", "com.docker.compose.project", "shop"),
@@ -254,14 +221,13 @@ mod tests {
         let hint = |from: &str| {
             let policy = PolicyFields {
                 from: from.parse().unwrap(),
-                ..PolicyFields::new(PolicyAction::Allow)
+                ..PolicyFields::new(weft_model::PolicyAction::Allow)
             };
             let found = warnings(&policy, &app.name, &endpoints).pop();
             found.map(|(_, text)| text.split("; use ").last().unwrap().to_owned())
         };
-        assert_eq!(hint("web").unwrap(), "web.blog or web.shop");
         assert_eq!(hint("db.shop").unwrap(), "db,com.docker.stack.namespace=shop");
-        for fine in ["web.shop", "db", "cache", "*"] {
+        for fine in ["web", "web.shop", "db", "cache", "*"] {
             assert_eq!(hint(fine), None, "{fine}");
         }
     }

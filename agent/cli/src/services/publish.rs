@@ -1,7 +1,7 @@
 use std::{net::IpAddr, num::NonZeroU16, str::FromStr};
 
 use clap::Args;
-use weft_api::types::{PublicationStatus, ServiceStatus};
+use weft_api::types::{CreateService, PublicationStatus, Vip};
 use weft_control::{apply::Change, syntax::with_protocol};
 use weft_model::{
     AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, QualifiedName, Source,
@@ -13,14 +13,16 @@ use weft_terminal::{
     output::{self, Format, Output},
 };
 
-use super::service::{
-    self, describe_publication, explain_undeclared, print_summary, spanning_warning,
+use super::{
+    replaced_labels,
+    service::{self, describe_publication, explain_undeclared, print_summary, report_binding},
 };
 use crate::{Client, common::parse};
 
 /// Publish a service's port on the hosts
 ///
-/// If container labels define the service, the command declares it with their ports and health check.
+/// If container labels define the service, the command declares it with a copy of their settings, and
+/// the labels no longer apply. It asks first, unless it only repeats or restricts their one port.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft publish web 8080:80
@@ -63,7 +65,8 @@ pub(crate) struct Publish {
     /// port is already published, replaces its ranges
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow_from: Vec<Cidr>,
-    /// Do not ask before taking a port that another service has from a label.
+    /// Do not ask before taking a port that another service has from a label, or overriding the
+    /// service's own labels.
     /// Without a terminal, the command refuses that unless you pass this option
     #[arg(long)]
     force: bool,
@@ -144,10 +147,7 @@ impl Publish {
         let publication = self.publication()?;
         let network = self.network.as_deref();
 
-        // Container labels may define the service so far. Publishing a port then turns it into a
-        // declared service, which takes over the ports from the labels.
         let before = service::find(agent, &self.service, network).await?;
-        let is_labelled = before.as_ref().is_some_and(|before| before.from_labels);
         let old_ports = before.map_or_default(|before| before.published.clone());
 
         let change = Change::PublishPort {
@@ -155,13 +155,15 @@ impl Publish {
             service: self.service.clone(),
             publication: Box::new(publication),
         };
-        consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
+        let stated = CreateService {
+            vip: Vip::None,
+            published: vec![publication],
+            ..CreateService::new(self.service.clone(), network.unwrap_or_default().to_owned())
+        };
+        replaced_labels::confirm(agent, self.force, change, stated, consent::OTHER_PORT).await?;
         let status = agent.publish(&self.service, network, &publication).await?;
 
         warn_of_removed_clients(&old_ports, &publication);
-        if is_labelled {
-            warn_of_declaration(&status);
-        }
         if status.backends.is_empty() {
             let name = status.name.as_service();
             output::warn(format_args!(
@@ -169,10 +171,8 @@ impl Publish {
                 status.network
             ));
         }
-        if let Some(warning) = spanning_warning(&status) {
-            output::warn(warning);
-        }
 
+        report_binding(&self.service, &status);
         print_summary(&status, out)?;
         if out.format == Format::Table {
             // Print this to standard error, because scripts expect standard output to end with the
@@ -212,15 +212,6 @@ fn warn_of_removed_clients(old_ports: &[PublicationStatus], new: &Publication) {
 
     let subject = format!("port {}/{} no longer lists the clients", new.ports(), new.protocol);
     output::warn_of_removed(subject, removed, "");
-}
-
-fn warn_of_declaration(service: &ServiceStatus) {
-    let name = service.name.as_service();
-    output::warn(format_args!(
-        "service {name} is now declared and keeps the ports of its containers' labels, but no \
-         longer follows those labels; to undo that, run `{}`",
-        command!("weft service rm {} --network {}", name, service.network)
-    ));
 }
 
 impl Unpublish {

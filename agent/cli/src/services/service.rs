@@ -20,8 +20,8 @@ use weft_terminal::{
 };
 
 use super::{
-    declaration,
     health_options::{self, CheckOptions},
+    replaced_labels,
     service_flags::OptionFlags,
 };
 use crate::{
@@ -51,7 +51,8 @@ enum Command {
     Create {
         #[command(flatten)]
         create: Box<Create>,
-        /// Do not ask before closing a port that container labels publish.
+        /// Do not ask before closing a port that container labels publish, or overriding the
+        /// service's labels.
         /// Without a terminal, the command refuses that unless you pass this option
         #[arg(long)]
         force: bool,
@@ -240,15 +241,12 @@ impl Create {
         let replaces_labels = before.as_ref().is_some_and(|before| before.from_labels);
         if replaces_labels || !request.published.is_empty() {
             let remedy = "correct the ports in --publish, or repeat the command with --force";
-            consent::for_change(agent, force, Change::CreateService(request.clone()), remedy)
-                .await?;
+            let change = Change::CreateService(request.clone());
+            replaced_labels::confirm(agent, force, change, request.clone(), remedy).await?;
         }
 
         let created = agent.create_service(&request).await?;
-        warn_if_labels_replaced(before.as_ref());
-        if let Some(warning) = spanning_warning(&created) {
-            output::warn(warning);
-        }
+        report_binding(&request.name, &created);
         print_summary(&created, out)?;
         Changed::default().ports(&created).warn_of_findings(agent).await;
         Ok(())
@@ -311,6 +309,7 @@ impl Update {
         let mut before = before.clone();
         let updated = self.send(agent, &mut before).await?;
 
+        report_binding(&self.name, &updated);
         print_summary(&updated, out)?;
         warn_of_removed_ports(&before, &updated);
         if !self.publish_add.is_empty() {
@@ -456,7 +455,7 @@ pub(super) async fn find(
 
 async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Result<()> {
     let Err(error) = agent.remove_service(name, network).await else { return Ok(()) };
-    if error.is_missing()
+    if is_undeclared(&error)
         && let Ok(service) = agent.service(name, network).await
         && service.from_labels
     {
@@ -465,10 +464,15 @@ async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Re
     Err(error.into())
 }
 
-/// Replaces a "not found" error with advice if `service` exists, but has no declaration to change.
+/// Returns whether `error` may mean that the service has no declaration.
+fn is_undeclared(error: &ClientError) -> bool {
+    error.is_missing() || error.is_conflict_of("service")
+}
+
+/// Replaces the agent's error with advice if `service` exists, but has no declaration to change.
 /// Returns any other error unchanged.
 pub(super) fn explain_undeclared(error: ClientError, service: &ServiceStatus) -> anyhow::Error {
-    if !error.is_missing() || service.mode != ServiceMode::Implied {
+    if !is_undeclared(&error) || service.mode != ServiceMode::Implied {
         return error.into();
     }
 
@@ -476,7 +480,7 @@ pub(super) fn explain_undeclared(error: ClientError, service: &ServiceStatus) ->
     let create = command!("weft service create {} --network {}", name, service.network);
     // Add the service's current settings to the suggested command. A declaration replaces the
     // labels, so a bare one would close the ports that they publish.
-    let create = declaration::with_keys(create, of_service(&declaration::of(service)));
+    let create = of_service(&service.declaration()).appended_to(create);
     if service.from_labels {
         anyhow::anyhow!(
             "service {name} is defined by container labels; change the labels, or replace them \
@@ -487,29 +491,12 @@ pub(super) fn explain_undeclared(error: ClientError, service: &ServiceStatus) ->
     }
 }
 
-/// Warns if a new declaration has replaced the service that labels defined `before`.
-fn warn_if_labels_replaced(before: Option<&ServiceStatus>) {
-    if let Some(ServiceStatus { name, network, .. }) = before.filter(|before| before.from_labels) {
-        let name = name.as_service();
-        output::warn(format_args!(
-            "service {name} is now declared, so the ports and checks in its containers' labels \
-             no longer apply; to restore them, run `{}`",
-            command!("weft service rm {} --network {}", name, network)
-        ));
+/// Reports the project that `service` belongs to, if the command was `given` its bare name.
+pub(super) fn report_binding(given: &Label, service: &ServiceStatus) {
+    if service.name != *given {
+        let bound = service.name.as_service();
+        output::report(format_args!("{given} stands for the service {bound}"));
     }
-}
-
-/// Returns the warning for declaring `service` if its backends belong to several projects.
-pub(crate) fn spanning_warning(service: &ServiceStatus) -> Option<String> {
-    let name = &service.name;
-    let projects = &service.projects;
-    let names = output::list(projects.iter().map(|project| format!("{name}.{project}")));
-    (projects.len() > 1).then(|| {
-        format!(
-            "service {name} sends connections to several projects; to keep them apart, replace it \
-             with a service for each: {names}"
-        )
-    })
 }
 
 /// Prints a service's name, network and VIPs after a change.

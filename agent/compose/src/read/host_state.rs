@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_api::{
     client::Client,
-    types::{DefaultEncryption, EndpointStatus, NetworkStatus},
+    types::{DefaultEncryption, EndpointStatus, NetworkStatus, PolicyStatus},
 };
 use weft_host::container::{
     docker_config::DockerConfig,
@@ -73,6 +73,8 @@ pub(crate) struct HostState {
     pub(crate) hosts: Vec<Host>,
     pub(crate) endpoints: Vec<EndpointStatus>,
     pub(crate) networks: Vec<NetworkStatus>,
+    /// Only a deployment reads these.
+    pub(crate) policies: Vec<PolicyStatus>,
 }
 
 impl HostState {
@@ -103,6 +105,7 @@ impl HostState {
     ) -> anyhow::Result<Self> {
         let mut state = Self::default();
         state.read_cluster(agent).await?;
+        state.policies = agent.policies(None).await?;
 
         ensure!(!program.is_docker_stopped, "Docker is not running on this host; start it");
         Docker::for_deployment().and_then(|docker| state.read_docker(docker, project)).map_err(

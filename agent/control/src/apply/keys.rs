@@ -9,6 +9,7 @@ use weft_model::{
     Check, DockerMode, HttpProbe, Labels, Network, NetworkOptions, Probe, Protocol, Publication,
     Selector, ServicePort,
 };
+use weft_shell::ShellCommand;
 
 use super::OWNER_LABEL;
 use crate::{
@@ -187,6 +188,16 @@ fn duration(milliseconds: u64) -> String {
 }
 
 impl Keys {
+    /// Appends each key and value to `command`, as the flag with the same name.
+    pub fn appended_to(self, command: ShellCommand) -> ShellCommand {
+        let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
+        self.0.into_iter().fold(command, |command, (key, value)| match value {
+            Value::Bool(is_set) => command.flag(key, is_set),
+            Value::Array(items) => command.option(key, items.iter().map(word).collect::<Vec<_>>()),
+            value => command.option(key, word(&value)),
+        })
+    }
+
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
         self.0.iter().find_map(|(name, value)| (*name == key).then_some(value))
     }

@@ -2,25 +2,24 @@
 //!
 //! The services and policies that a file creates carry the name of the file's owner, so that
 //! several files can share a network. `--prune` removes only the objects of this file's owner.
-//! `--adopt` lets the file take over objects that have no owner.
+//! `--adopt` lets the file take over objects that have no owner, and the default owner's objects
+//! that it declares.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     num::NonZeroU16,
 };
 
-use serde::Serialize;
 use serde_json::Value;
 use weft_model::{DockerMode, Family, Label, Labels, Network, Policy, PolicyAction, Publication};
 
 use super::{
-    Change, Current, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Options, Place, Problem,
-    Step, edited_policies, keys::of_definition, of_policy, of_service, of_settings, step::describe,
+    Change, Current, DEFAULT_OWNER, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Options,
+    Place, Problem, Step, Undeclared, keys::of_definition, of_policy, of_service, of_settings,
+    ownership, step::describe,
 };
 use crate::{
     host_port::clash,
-    policies::effect,
     refusal::Refusal,
     request::{CreateNetwork, CreateService, PolicyFields, SettingLists, UpdateNetwork, Vip},
     validate,
@@ -35,35 +34,6 @@ pub struct Plan {
     pub undeclared: Vec<Undeclared>,
 }
 
-/// A service or policy that a file does not declare.
-#[derive(Debug, Serialize)]
-pub struct Undeclared {
-    /// `service` or `policy`.
-    kind: &'static str,
-    pub network: Label,
-    pub name: Label,
-    /// The keys of a policy.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rule: Option<String>,
-    /// The owner of the file that created the object.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub owner: Option<String>,
-    /// Whether `--prune` would remove the object.
-    #[serde(skip)]
-    pub is_owned: bool,
-    #[serde(skip)]
-    pub is_audit: bool,
-}
-
-impl fmt::Display for Undeclared {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, network, name, rule, .. } = self;
-        write!(f, "{kind} {}", name.as_service())?;
-        rule.iter().try_for_each(|rule| write!(f, " {rule}"))?;
-        write!(f, " on {network}")
-    }
-}
-
 /// The order of the changes. One service releases a host port before another service takes it, and
 /// policies are in place before a port opens. Removals come last, because a removed VIP or network
 /// cannot be restored quickly.
@@ -72,8 +42,6 @@ enum Phase {
     Networks,
     Allow,
     Deny,
-    /// The agent accepts a deny of all IPv4 egress only after that of IPv6.
-    DenyOnlyIpv4,
     ReleasePorts,
     Services,
     Settings,
@@ -93,18 +61,13 @@ pub fn plan(
     current: &Current,
     options: Options,
 ) -> Result<Plan, Vec<Problem>> {
-    if options.prune && manifest.owner.is_none() && manifest.networks.is_empty() {
-        let message = "the file is empty, so --prune would remove everything that it once \
-                       declared; to do that, apply a file that contains only owner = \"default\"";
-        return Err(vec![Problem { line: None, message: message.to_owned() }]);
-    }
-
     let mut planner = Planner {
         manifest,
         current,
         index: Index::new(manifest, current),
         options,
         steps: Vec::new(),
+        pruned: Vec::new(),
         undeclared: Vec::new(),
         problems: Vec::new(),
     };
@@ -118,10 +81,12 @@ pub fn plan(
         planner.prune(existing);
     }
 
-    let Planner { mut steps, undeclared, mut problems, .. } = planner;
+    let Planner { mut steps, pruned, undeclared, mut problems, .. } = planner;
+    problems.extend(ownership::left_open(manifest, &undeclared));
+    problems.extend(ownership::pruned_without_owner(manifest, &pruned));
+
     steps.sort_by_key(|(phase, _)| *phase);
     let steps: Vec<Step> = steps.into_iter().map(|(_, step)| step).collect();
-    problems.extend(edited_policies::problems(manifest, current, &steps));
     if problems.is_empty() { Ok(Plan { steps, undeclared }) } else { Err(problems) }
 }
 
@@ -131,6 +96,8 @@ struct Planner<'a> {
     index: Index<'a>,
     options: Options,
     steps: Vec<(Phase, Step)>,
+    /// The steps that only `--prune` causes.
+    pruned: Vec<Step>,
     undeclared: Vec<Undeclared>,
     problems: Vec<Problem>,
 }
@@ -299,6 +266,7 @@ impl<'a> Planner<'a> {
 
         let keys = of_settings(&to).differences(&of_settings(&from));
         if !keys.is_empty() {
+            self.problems.extend(ownership::reset_without_owner(self.manifest, entry, &keys));
             let update = UpdateNetwork {
                 label_ports: Some(to.label_ports),
                 docker_api: Some(to.docker_api),
@@ -317,10 +285,12 @@ impl<'a> Planner<'a> {
         let is_enabled = existing.is_some_and(|existing| existing.metrics);
 
         if is_declared && entry.metrics != is_enabled {
+            let keys = vec!["metrics"];
+            self.problems.extend(ownership::reset_without_owner(self.manifest, entry, &keys));
             let network = &entry.request.name;
             let change = Change::SetMetrics { network: network.clone(), enabled: entry.metrics };
             let step = Step::new(network, Some(entry.place.line), change);
-            self.steps.push((Phase::Settings, step.changing(vec!["metrics"])));
+            self.steps.push((Phase::Settings, step.changing(keys)));
         }
     }
 
@@ -334,9 +304,8 @@ impl<'a> Planner<'a> {
         };
 
         // Copy the existing owner into `to`, so that the owner does not count as a change. Do the
-        // same for the existing VIPs if they satisfy the file. With `--adopt`, this file becomes
-        // the owner of a service that has none.
-        let is_adopted = self.options.adopt && owner_of(&from).is_none();
+        // same for the existing VIPs if they satisfy the file.
+        let is_adopted = self.adopts(owner_of(&from));
         let owner = if is_adopted { Some(self.manifest.owner()) } else { owner_of(&from) };
         if let Some(owner) = owner {
             to.labels.insert(OWNER_LABEL.to_owned(), owner.to_owned());
@@ -398,18 +367,18 @@ impl<'a> Planner<'a> {
         existing: &[(&Label, Keys)],
     ) {
         let owner = self.manifest.owner();
-        let adopt = self.options.adopt;
         let keys = of_policy(&policy);
         let equal_policies =
             existing.iter().filter(|(_, other)| *other == keys).map(|(name, _)| *name);
-        // `--adopt` takes over the equal policies that have no owner. The owner is part of the
-        // name, so each is removed after this file's copy has been added.
+        // The owner is part of a policy's name, so an adopted policy is removed after this file's
+        // copy has been added.
         let (adopted, others): (Vec<_>, Vec<_>) =
-            equal_policies.partition(|name| adopt && Policy::owner(name).is_none());
+            equal_policies.partition(|name| self.adopts(Policy::owner(name)));
 
         // An equal policy that belongs to another file disappears when that file is pruned. Rely on
-        // such a policy only if this file has no `owner` key and adopts no equal policy.
-        let accepts_any_owner = self.manifest.owner.is_none() && adopted.is_empty();
+        // such a policy only if this file has the default owner and adopts no equal policy. An
+        // export has that owner, and a copy of another file's allow would outlive its removal.
+        let accepts_any_owner = owner == DEFAULT_OWNER && adopted.is_empty();
         let suffices = |name: &&Label| match Policy::owner(name) {
             Some(other) => other == owner || accepts_any_owner,
             None => true,
@@ -417,9 +386,6 @@ impl<'a> Planner<'a> {
 
         let phase = match policy.action {
             PolicyAction::Allow => Phase::Allow,
-            PolicyAction::Deny if effect::denies_only_ipv4(&policy.to_policy()) => {
-                Phase::DenyOnlyIpv4
-            }
             PolicyAction::Deny => Phase::Deny,
         };
         if !others.iter().any(suffices) {
@@ -493,12 +459,12 @@ impl<'a> Planner<'a> {
 
         let mut obstacles: Vec<_> =
             kept.iter().map(|object| format!("{} {}", object.kind, object.name)).collect();
-        if existing.endpoints > 0 {
+        if !existing.containers.is_empty() {
             obstacles.push("attached containers".to_owned());
         }
         if obstacles.is_empty() {
             let change = Change::RemoveNetwork { network: name.clone() };
-            self.steps.push((Phase::RemoveNetworks, Step::new(name, None, change)));
+            self.push_pruned(Phase::RemoveNetworks, Step::new(name, None, change));
         } else {
             let message = format!(
                 "cannot prune network {name}: it still has {}; remove them, or keep \
@@ -533,7 +499,7 @@ impl<'a> Planner<'a> {
                 let is_in_the_way = service.published.iter().any(|port| self.moves(service, port));
                 let phase = if is_in_the_way { Phase::ReleasePorts } else { Phase::RemoveServices };
                 let change = Change::RemoveService { network: network.clone(), service: name };
-                self.steps.push((phase, Step::new(network, None, change)));
+                self.push_pruned(phase, Step::new(network, None, change));
             } else {
                 kept.push(Undeclared {
                     kind: "service",
@@ -543,6 +509,7 @@ impl<'a> Planner<'a> {
                     owner: owner.map(str::to_owned),
                     is_owned,
                     is_audit: false,
+                    grants_access: true,
                 });
             }
         }
@@ -573,11 +540,12 @@ impl<'a> Planner<'a> {
                 .ends
                 .iter()
                 .any(|audit| (&audit.network, &audit.name) == (network, name));
-            let is_pruned = is_owned && self.options.prune;
-            if is_ended || is_pruned {
-                let is_allow = policy.action == PolicyAction::Allow;
-                let phase = if is_allow { Phase::RemoveAllow } else { Phase::RemoveDeny };
+            let is_allow = policy.action == PolicyAction::Allow;
+            let phase = if is_allow { Phase::RemoveAllow } else { Phase::RemoveDeny };
+            if is_ended {
                 self.steps.push((phase, Step::remove_policy(network, name, policy)));
+            } else if is_owned && self.options.prune {
+                self.push_pruned(phase, Step::remove_policy(network, name, policy));
             } else {
                 kept.push(Undeclared {
                     kind: "policy",
@@ -587,10 +555,26 @@ impl<'a> Planner<'a> {
                     owner: owner.map(str::to_owned),
                     is_owned,
                     is_audit: policy.audit,
+                    grants_access: is_allow,
                 });
             }
         }
         kept
+    }
+
+    fn push_pruned(&mut self, phase: Phase, step: Step) {
+        self.pruned.push(step.clone());
+        self.steps.push((phase, step));
+    }
+
+    /// Returns whether the file takes over a service or policy that it declares, and that has
+    /// `owner` so far. A file that has just got its own owner still has objects of the default one.
+    fn adopts(&self, owner: Option<&str>) -> bool {
+        let is_adoptable = match owner {
+            Some(owner) => owner == DEFAULT_OWNER && owner != self.manifest.owner(),
+            None => true,
+        };
+        self.options.adopt && is_adoptable
     }
 
     fn declared(&self) -> impl Iterator<Item = &'a (Place, CreateService)> + use<'a> {

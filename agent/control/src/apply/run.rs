@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{Current, Manifest, Options, Plan, Problem, Step, plan};
+use super::{Current, Manifest, Options, Plan, Problem, Step, bare_names, plan};
 
 /// The time to wait after a refusal before planning again, so that the changes of a concurrent run
 /// can reach this host.
@@ -72,6 +72,7 @@ impl Run {
     ///
     /// Fails if the file cannot be applied, or if repeating the steps makes no progress.
     pub fn next(&mut self, current: &Current) -> Result<Next, Failure> {
+        bare_names::bind(&mut self.manifest, current).map_err(Failure::Problems)?;
         let plan = plan(&self.manifest, current, self.options).map_err(Failure::Problems)?;
         self.record_progress(&plan);
         let is_stuck = self.retries > MAX_RETRIES;
@@ -133,6 +134,7 @@ impl Run {
         &self.done
     }
 
+    /// Returns the file, with its bare names bound as in the last plan.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }

@@ -11,10 +11,10 @@ use weft_shell::command;
 use super::Controller;
 use crate::{
     limits::{MAX_LEARNING_SECONDS, MAX_POLICIES},
-    policies::{definition as policy_definition, effect},
+    policies::{definition as policy_definition, effect::Judge},
     records::merge::{Edit, merge},
     refusal::Refusal,
-    request::PolicyFields,
+    request::{Planned, PolicyFields},
 };
 
 impl Controller {
@@ -27,43 +27,40 @@ impl Controller {
         owner: Option<&Label>,
     ) -> Result<Label, Refusal> {
         let network = self.policy_network(network)?;
-        let (name, policy) = self.define_policy(&network, request, owner)?;
-        let is_new = !self.has_policy(&network, &name);
-        self.admit_policy(&network, &policy, is_new, &self.known_policies(network.id))?;
+        let known = self.known_policies(network.id);
+        let request = self.bind_policy(&network, request, &known)?;
+        let (name, policy) = self.define_policy(&network, &request, owner)?;
+        self.admit_policies(&network, &[(name.clone(), policy.clone())], Planned::default())?;
         self.store_policy(&network, name.clone(), policy);
         Ok(name)
     }
 
-    /// Adds policies in order until one is refused, and returns the number added. Unlike repeated
-    /// calls of [`add_policy`](Self::add_policy), it lists the network's policies only once.
+    /// Adds policies in order until one is refused, and returns the number added. Fails if that is
+    /// none. The policies are judged by the result of the `later` changes.
     pub(super) fn add_policies(
         &mut self,
         network: &str,
         requests: &[PolicyFields],
         owner: &Label,
-    ) -> usize {
-        let Ok(network) = self.policy_network(network) else { return 0 };
-        let define = |request| self.define_policy(&network, request, Some(owner)).ok();
-        let defined: Vec<(Label, Policy)> = requests.iter().map_while(define).collect();
-
-        let mut known = self.known_policies(network.id);
-        let mut new_names = BTreeSet::new();
-        let mut admitted = 0;
-        for (name, policy) in &defined {
-            let is_new = !self.has_policy(&network, name) && new_names.insert(name);
-            if self.admit_policy(&network, policy, is_new, &known).is_err() {
-                break;
+        later: Planned,
+    ) -> Result<usize, Refusal> {
+        let network = self.policy_network(network)?;
+        let known = self.known_policies(network.id);
+        let mut defined = Vec::new();
+        for request in requests {
+            let bound = self.bind_policy(&network, request, &known);
+            match bound.and_then(|request| self.define_policy(&network, &request, Some(owner))) {
+                Ok(named) => defined.push(named),
+                Err(refusal) if defined.is_empty() => return Err(refusal),
+                Err(_) => break,
             }
-            if is_new {
-                known.push(policy);
-            }
-            admitted += 1;
         }
 
+        let admitted = self.admit_policies(&network, &defined, later)?;
         for (name, policy) in defined.into_iter().take(admitted) {
             self.store_policy(&network, name, policy);
         }
-        admitted
+        Ok(admitted)
     }
 
     /// Validates `request` by itself, and returns the policy with its name.
@@ -83,8 +80,36 @@ impl Controller {
         Ok((name_of(network, &policy, owner)?, policy))
     }
 
-    /// Checks that `policy` can join the network's `known` policies.
-    fn admit_policy(
+    /// Returns how many of the leading `policies` can join the network, or the reason why the first
+    /// cannot.
+    fn admit_policies(
+        &self,
+        network: &Network,
+        policies: &[(Label, Policy)],
+        mut planned: Planned,
+    ) -> Result<usize, Refusal> {
+        planned.on(network.id).added.extend(policies.iter().map(|(_, policy)| policy.clone()));
+        let stored = self.known_policies(network.id);
+        let judge =
+            Judge::with_stored(&self.cache.cluster, network, stored.iter().copied(), &planned);
+
+        let mut known: Vec<&Policy> = stored.iter().map(|(_, policy)| *policy).collect();
+        let mut new_names = BTreeSet::new();
+        for (index, (name, policy)) in policies.iter().enumerate() {
+            let is_new = !self.has_policy(network, name) && new_names.insert(name);
+            let has_room = self.check_room(network, policy, is_new, &known);
+            if let Err(refusal) = has_room.and_then(|()| judge.check(policy)) {
+                return if index == 0 { Err(refusal) } else { Ok(index) };
+            }
+            if is_new {
+                known.push(policy);
+            }
+        }
+        Ok(policies.len())
+    }
+
+    /// Checks that `policy` fits beside the network's `known` policies.
+    fn check_room(
         &self,
         network: &Network,
         policy: &Policy,
@@ -102,8 +127,7 @@ impl Controller {
                 ),
             ));
         }
-        self.check_policy_fits(network, policy, known)?;
-        effect::check(policy, network, known, &self.cache.cluster)
+        self.check_policy_fits(network, policy, known)
     }
 
     fn store_policy(&mut self, network: &Network, name: Label, policy: Policy) {
@@ -200,13 +224,13 @@ impl Controller {
     }
 
     /// Returns the policies of `network`, including local writes that are not published yet.
-    fn known_policies(&self, network: NetworkId) -> Vec<&Policy> {
+    fn known_policies(&self, network: NetworkId) -> Vec<(&Label, &Policy)> {
         let stored = self.state().policies.get(&network);
         let received = self.cache.cluster.policy_records(network);
         let received = received
             .filter(|record| stored.is_none_or(|by_name| !by_name.contains_key(&record.name)));
         let records = stored.into_iter().flat_map(|by_name| by_name.values()).chain(received);
-        records.filter_map(|record| record.defined()).collect()
+        records.filter_map(|record| Some((&record.name, record.defined()?))).collect()
     }
 
     fn has_policy(&self, network: &Network, name: &Label) -> bool {

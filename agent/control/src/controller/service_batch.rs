@@ -95,9 +95,9 @@ impl Controller {
 
     /// Returns the result of `order`, or `None` if it removes a service or is invalid.
     fn preview(&self, order: &ServiceOrder) -> Option<Preview> {
-        let name = order.name();
-        let network = self.network_of(&name, order).ok()?;
-        let current = self.current(&ServiceKey { network: network.id, name: name.service });
+        let network = self.network_of(&order.name(), order).ok()?;
+        let order = &self.bind_order(&network, order).ok()?;
+        let current = self.current(&ServiceKey { network: network.id, name: order.name().service });
         let change = changed(current.as_ref(), order, &network).ok()??;
         check(&change.service, &change.vip, &network).ok()?;
 

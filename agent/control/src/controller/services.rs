@@ -10,7 +10,6 @@ use weft_model::{
     CollectTree as _, Endpoint, EndpointId, Family, Label, Network, NetworkId, NetworkSettings,
     Publication, PublishMode, QualifiedName, Service, ServiceRecord, ServiceState, VipLease,
 };
-use weft_shell::command;
 
 use super::{
     Controller,
@@ -19,7 +18,8 @@ use super::{
     port_scan::{PortScan, PortUse},
 };
 use crate::{
-    cluster::{Cluster, ServiceView},
+    binding::is_service_form,
+    cluster::Cluster,
     projection::{carried, places},
     records::merge::{Edit, merge},
     refusal::{Refusal, RefusalKind},
@@ -40,10 +40,10 @@ impl Controller {
         order: &ServiceOrder,
         scan: &PortScan,
     ) -> Result<ServiceKey, WaitReason> {
-        let name = order.name();
-        let network = self.network_of(&name, order)?;
+        let network = self.network_of(&order.name(), order)?;
         self.check_network(&network)?;
-        let key = ServiceKey { network: network.id, name: name.service };
+        let order = &self.bind_order(&network, order)?;
+        let key = ServiceKey { network: network.id, name: order.name().service };
         let current = self.current(&key);
         self.check_order(order, &key, &network, current.as_ref())?;
 
@@ -63,7 +63,9 @@ impl Controller {
 
         check(&service, &vip, &network)?;
         // Declaring a service that labels define is the way to close or restrict its ports.
-        let view = self.cache.cluster.service(network.id, &key.name);
+        let scope = QualifiedName::of_record(&key.name);
+        let short_name = scope.as_ref().map_or(&key.name, |scope| &scope.service);
+        let view = self.cache.cluster.service(network.id, short_name);
         let is_new = current.is_none() && !view.is_some_and(|view| view.is_from_labels());
         if is_new && !network.driver.is_local() {
             self.check_no_node_is_outdated(&format!("create service {}", key.name.as_service()))?;
@@ -116,14 +118,9 @@ impl Controller {
         let view = self.cache.cluster.service(network.id, &key.name);
         if current.is_none() && !is_new && view.is_some_and(|view| view.is_from_labels()) {
             let message = format!(
-                "service {} is defined by container labels; change the labels, or replace them \
-                 with `{}`",
-                key.name.as_service(),
-                command!(
-                    "weft service create {} --network {}",
-                    key.name.as_service(),
-                    network.name
-                )
+                "service {} is defined by container labels; change the labels, or declare the \
+                 service with the same settings",
+                key.name.as_service()
             );
             return Err(Refusal::conflict("service", message));
         }
@@ -443,7 +440,11 @@ fn find_service<'a>(
             || scope.as_ref().is_some_and(|scope| scope.includes(endpoint))
     };
     let has_service = |network: &&Arc<Network>| {
-        if cluster.service(network.id, name).is_some_and(|view| is_defined(&view)) {
+        let is_declared =
+            cluster.declared_names(network.id).any(|form| is_service_form(form, name));
+        if is_declared
+            || cluster.service(network.id, name).is_some_and(|view| view.is_from_labels())
+        {
             return true;
         }
         by_members && cluster.endpoints(network.id).any(|placed| is_member(placed.endpoint))
@@ -472,10 +473,6 @@ fn find_service<'a>(
             ))
         }
     }
-}
-
-fn is_defined(view: &ServiceView<'_>) -> bool {
-    view.definition().is_some() || view.is_from_labels()
 }
 
 /// Formats the error for a host port that `owner` has already published.

@@ -55,6 +55,7 @@ pub(super) fn derive(readings: &Readings) -> Vec<Finding> {
     problems.extend(services::findings(readings));
     problems.extend(containers::findings(snapshot, plane));
     problems.extend(audit::invalid_labels(snapshot));
+    problems.extend(projects::captures(cluster));
     problems.extend(projects::findings(snapshot, &dns.collisions));
     problems.extend(dns::findings(cluster, &dns.failures));
 

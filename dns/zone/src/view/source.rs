@@ -181,26 +181,22 @@ impl<'a> View<'a> {
         network: &Attached<'a>,
         selection: Selection<'a>,
     ) -> Option<Source<'a>> {
-        let is_own = self.means_own_service(&name, names_network);
-        let is_ambiguous = match network.names.spanned(&name) {
-            // Never hide a service that is declared for all projects. Its name is ambiguous if the
-            // client's project has that service and another project has backends in it.
-            Some(projects) => {
-                let is_foreign = |project: &String| Some(project.as_str()) != self.project;
-                is_own && projects.iter().flatten().any(is_foreign)
-            }
-            // The client means its own service, so hide the other projects' entries.
-            None if is_own => {
-                self.collision.set(Some((Collision::Withheld, name)));
-                return Some(Source::Hidden);
-            }
-            None if self.may_be_own(key, &name) => return Some(Source::Undecided),
-            // On a cluster network, the name is ambiguous if its entries come from several
-            // projects.
-            None => network.id.is_some() && selection.is_mixed(key),
-        };
+        // Never hide a service that is declared for all projects.
+        if selection.is_spanning {
+            return None;
+        }
 
-        if is_ambiguous {
+        // If the client means its own service, hide the other projects' entries.
+        if self.means_own_service(&name, names_network) {
+            self.collision.set(Some((Collision::Withheld, name)));
+            return Some(Source::Hidden);
+        }
+        if self.may_be_own(key, &name) {
+            return Some(Source::Undecided);
+        }
+
+        // On a cluster network, the name is ambiguous if its entries come from several projects.
+        if network.id.is_some() && selection.is_mixed(key) {
             self.collision.set(Some((Collision::Ambiguous, name)));
         }
         None

@@ -255,5 +255,7 @@ const STARTABLE: [Power; 3] = [Power::AgentStopped, Power::AgentFrozen, Power::O
 /// Returns the labels that a container has under every runtime.
 fn labels(container: &Container) -> BTreeMap<&'static str, String> {
     let own = [("role", container.spec.role.clone()), ("uid", container.uid.clone())];
-    own.into_iter().chain(container.spec.labels.pairs()).collect()
+    // The label keeps the service's name bare, so that it spans the projects as in the model.
+    let service = container.spec.service.clone().map(|service| ("weft.service", service));
+    own.into_iter().chain(service).chain(container.spec.labels.pairs()).collect()
 }

@@ -110,7 +110,8 @@ fn deploy(lab: &Lab, [one, two]: &[Docker; 2], podman: &Podman) -> anyhow::Resul
     one.compose("blog", &project(lab), "up -d web")?;
     podman.container("client", "--network shop")?;
     lab.host(1).sh("weft service create web --network shop_default --port 80 --publish 8080:80
-         weft policy allow shop_default --from client --to web --port 80
+         weft policy allow shop_default --from client.shop --to web --port 80
+         weft policy allow shop_default --from client,weft.project= --to web --port 80
          weft policy deny shop_default")?;
     // The versions of Compose name their containers differently.
     let client = one.compose("shop", &project(lab), "ps -q client")?;

@@ -85,7 +85,13 @@ fn run(seed: u64) -> anyhow::Result<()> {
     for action in ["deny"; 7].into_iter().chain(["allow"; 3]) {
         let [from, to] = [(); 2].map(|()| selectors.choose(&mut random).expect("not empty"));
         let port = ["", "--port 80", "--port 10-99"].choose(&mut random).expect("not empty");
-        sh(&format!("weft policy {action} app --from '{from}' --to '{to}' {port}"))?;
+        let command = format!("policy {action} app --from {from} --to {to} {port}");
+        println!("weft {command}");
+        // weft refuses an allow that would cancel a deny, or whose name several projects have.
+        let added = host.weft(&command)?;
+        let reasons = ["lies wholly within", "several projects have"];
+        let is_refused = reasons.iter().any(|reason| added.stderr.contains(reason));
+        ensure!(added.code == 0 || is_refused, "{added}");
     }
 
     let before = site.denied()?;

@@ -1,9 +1,11 @@
 //! The declarations that the cluster has now, in the form of the requests that create them.
 
-use weft_api::types::{CreateService, NetworkState, PolicyStatus, ServiceMode, ServiceStatus};
+use weft_api::types::{
+    CreateService, EndpointStatus, NetworkState, PolicyStatus, ServiceMode, ServiceStatus,
+};
 use weft_control::apply::{Audit, Current, Existing};
 
-use crate::{Client, services::declaration};
+use crate::Client;
 
 /// Reads the declarations from the agent. Omits services that only labels define.
 pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Current> {
@@ -25,7 +27,7 @@ pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Curr
             network: status.network,
             settings: status.settings,
             metrics: status.metrics,
-            endpoints: status.endpoints.len(),
+            containers: status.endpoints.iter().map(EndpointStatus::description).collect(),
             services: services.filter_map(definition).collect(),
             policies: policies.map(|listed| (listed.name.clone(), listed.policy.clone())).collect(),
         });
@@ -50,5 +52,5 @@ fn concerns_file(policy: &PolicyStatus, ends: &[Audit]) -> bool {
 
 /// Returns the request that creates a service, or `None` if the service is not declared.
 fn definition(status: &ServiceStatus) -> Option<CreateService> {
-    (status.mode != ServiceMode::Implied).then(|| declaration::of(status))
+    (status.mode != ServiceMode::Implied).then(|| status.declaration())
 }

@@ -5,7 +5,9 @@ use weft_control::{apply::*, validate};
 use super::*;
 
 /// A file with every key, as `weft export` writes it.
-const COMPLETE: &str = r#"[network.appnet]
+const COMPLETE: &str = r#"owner = "default"
+
+[network.appnet]
 subnet = ["10.40.0.0/24", "fd00:40::/64"]
 gateway = ["10.40.0.254"]
 ip-range = ["10.40.0.0/25"]
@@ -76,7 +78,7 @@ fn cluster(text: &str, owner: Option<&str>) -> Current {
             network: validate::network(&entry.request).unwrap(),
             settings: entry.settings,
             metrics: entry.metrics,
-            endpoints: 0,
+            containers: Vec::new(),
             services: entry.services.into_iter().map(|(_, service)| service).collect(),
             policies: entry.policies.into_iter().map(|(place, it)| (name(place), it)).collect(),
         }
@@ -97,6 +99,11 @@ fn outcome_with(text: &str, current: &Current, options: Options) -> Vec<String> 
             problems.iter().map(|it| format!("{}: {}", it.line.unwrap_or(0), it.message)).collect()
         }
     }
+}
+
+/// Returns the file `text` with the default owner.
+fn owned(text: &str) -> String {
+    format!("owner = 'default'\n{text}")
 }
 
 #[track_caller]
@@ -120,8 +127,9 @@ fn only_the_owner_turns_metrics_off_by_omission() {
     let update = "update network app: metrics";
     assert_starts(&outcome(enabled, &Current::default()), &["create network app", update]);
 
-    assert_starts(&outcome("[network.app]", &cluster(enabled, Some("default"))), &[update]);
-    assert_starts(&outcome("[network.app]", &cluster(enabled, None)), &[]);
+    let omitted = owned("[network.app]");
+    assert_starts(&outcome(&omitted, &cluster(enabled, Some("default"))), &[update]);
+    assert_starts(&outcome(&omitted, &cluster(enabled, None)), &[]);
     assert_starts(&outcome("[network.app]\nmetrics = false", &cluster(enabled, None)), &[update]);
 }
 
@@ -285,7 +293,7 @@ policy = [{ action = "deny" }, { action = "allow", to = "b" }, { action = "deny"
 publish = "82"
 "#;
     assert_starts(
-        &outcome(after, &cluster(before, Some("default"))),
+        &outcome(&owned(after), &cluster(before, Some("default"))),
         &[
             "create network new",
             "create policy (action=allow to=b) on app",
@@ -316,7 +324,12 @@ fn prune_removes_only_objects_of_the_same_owner() {
     assert_starts(&outcome_with("owner = 'shop'", &current, Options::default()), &[]);
 
     current.0[0].services[0].labels.clear();
-    current.0[1].endpoints = 1;
+    current.0[1].containers.push(weft_control::request::Description {
+        name: "box".parse().unwrap(),
+        aliases: Vec::new(),
+        service: None,
+        labels: Default::default(),
+    });
     assert_starts(
         &outcome("owner = 'shop'", &current),
         &[
@@ -327,53 +340,79 @@ fn prune_removes_only_objects_of_the_same_owner() {
 }
 
 #[test]
-fn edited_allow_policy_needs_prune_or_another_owner() {
-    let allow = |keys: &str| format!("[[network.app.policy]]\naction = 'allow'\n{keys}\n");
-    let before = allow("from = 'web'\nto = 'db'");
-    let current = cluster(&before, Some("default"));
-    let without_prune = |text: &str| outcome_with(text, &current, Options::default());
+fn deleted_allow_or_service_needs_prune() {
+    let without_prune = |text: &str, before: &str, owner| {
+        outcome_with(text, &cluster(before, owner), Options::default())
+    };
+    let emptied = "owner = 'shop'\n[network.app]";
 
-    for keys in [
-        "from = 'api'\nto = 'db'",
-        "from = 'web'\nto = 'cache'",
-        "from = 'web'\nto = 'db'\nport = 5432",
-    ] {
-        let edited = allow(keys);
-        assert_starts(&without_prune(&edited), &["1: the similar policy"]);
-        assert_starts(&outcome(&edited, &current), &["create policy", "remove policy"]);
-        assert_starts(&without_prune(&format!("owner = 'blog'\n{edited}")), &["create policy"]);
-        assert_starts(&without_prune(&format!("{before}{edited}")), &["create policy"]);
+    for object in ["policy = [{ action = 'allow', to = 'db' }]", "service.db.publish = '5432'"] {
+        let before = format!("[network.app]\n{object}");
+        let refusal = without_prune(emptied, &before, Some("shop"));
+        assert_starts(&refusal, &["0: the file does not declare"]);
+        assert!(refusal[0].ends_with("apply with --prune"), "{refusal:?}");
+        assert_starts(&outcome(emptied, &cluster(&before, Some("shop"))), &["remove"]);
 
-        let by_command = cluster(&before, None);
-        assert_starts(&outcome_with(&edited, &by_command, Options::default()), &["create policy"]);
+        assert_starts(&without_prune(emptied, &before, Some("blog")), &[]);
+        assert_starts(&without_prune(emptied, &before, None), &[]);
     }
-    assert_starts(&without_prune(&allow("from = 'api'\nto = 'cache'")), &["create policy"]);
+
+    let deny = "[network.app]\npolicy = [{ action = 'deny' }]";
+    assert_starts(&without_prune(emptied, deny, Some("shop")), &[]);
 }
 
 #[test]
-fn new_deny_of_ipv4_needs_a_lasting_deny_of_ipv6() {
-    let file = |policies: &[&str]| {
-        let mut text = "[network.app]\nsubnet = ['10.40.0.0/24', 'fd00:40::/64']\n".to_owned();
-        for ranges in policies {
-            text += &format!("[[network.app.policy]]\naction = 'deny'\nto-cidr = [{ranges}]\n");
-        }
-        text
-    };
-    let only_ipv4 = file(&["'0.0.0.0/0'"]);
-    let both = cluster(&file(&["'0.0.0.0/0', '::/0'"]), Some("default"));
-    assert_starts(&outcome(&only_ipv4, &both), &["3: network app has IPv6"]);
+fn file_without_owner_removes_nothing() {
+    let emptied = "[network.app]";
+    for (declared, refusal, step) in [
+        ("service.db = {}", "0: the file has no owner, so --prune", "remove service"),
+        ("policy = [{ action = 'deny' }]", "0: the file has no owner, so --prune", "remove policy"),
+        ("[network.other]", "0: the file has no owner, so --prune", "remove network"),
+        ("label-ports = '80'", "1: the file has no owner, so it cannot reset", "update network"),
+        ("docker-api = 'a.'", "1: the file has no owner, so it cannot reset", "update network"),
+        ("metrics = true", "1: the file has no owner, so it cannot reset", "update network"),
+    ] {
+        let before = format!("{emptied}\n{declared}");
+        let current = cluster(&before, Some("default"));
+        assert_starts(&outcome(&before, &current), &[]);
 
+        let found = outcome(emptied, &current);
+        assert_starts(&found, &[refusal]);
+        let remedy = found[0].split('`').nth(1).unwrap();
+        assert_starts(&outcome(&format!("{remedy}\n{emptied}"), &current), &[step]);
+    }
+
+    let current = cluster("[network.app]\nlabel-ports = '80'", Some("default"));
+    assert_starts(&outcome("[network.app]\nlabel-ports = []", &current), &["update network"]);
+}
+
+#[test]
+fn file_with_a_new_owner_adopts_only_what_it_declares() {
+    let blog = "[network.app]\nservice.blog = {}\npolicy = [{ action = 'allow', to = 'blog' }]";
+    let current = cluster(&format!("{blog}\nservice.shop = {{}}"), Some("default"));
+    let refusal = outcome_with(blog, &current, Options::default());
+    assert_starts(&refusal, &["0: the file does not declare service shop on app"]);
+    assert!(refusal[0].ends_with("with only --adopt"), "{refusal:?}");
+
+    let steps = ["create policy", "remove policy", "update service blog on app: owner"];
+    for prune in [false, true] {
+        let options = Options { prune, adopt: true };
+        assert_starts(&outcome_with(&format!("owner = 'blog'\n{blog}"), &current, options), &steps);
+    }
+}
+
+#[test]
+fn export_has_a_deny_within_an_allow_only_as_a_comment() {
+    let policy = |keys: &str| format!("[[network.app.policy]]\n{keys}\n");
+    let stored = ["action = 'allow'\nfrom = 'web'", "action = 'deny'\nfrom = 'web'\nto = 'db'"];
+    let text = stored.map(policy).concat() + &policy("action = 'deny'");
+
+    let exported = write(&cluster(&text, None));
+    assert!(exported.contains("# to = \"db\"\n"), "{exported}");
     assert_starts(
-        &outcome(&file(&["'0.0.0.0/0'", "'::/0'"]), &cluster(&file(&[]), None)),
-        &[
-            "create policy (action=deny to-cidr=::/0)",
-            "create policy (action=deny to-cidr=0.0.0.0/0)",
-        ],
+        &outcome(&exported, &Current::default()),
+        &["create network", "create policy (action=allow", "create policy (action=deny)"],
     );
-
-    // A stored policy applies, even under another owner.
-    let stored = cluster(&only_ipv4, Some("shop"));
-    assert_starts(&outcome(&format!("owner = 'blog'\n{only_ipv4}"), &stored), &["create policy"]);
 }
 
 #[test]
@@ -409,7 +448,7 @@ fn empty_array_never_means_all() {
 fn file_without_keys_prunes_nothing() {
     let current = cluster("[[network.app.policy]]\naction = 'deny'", Some("default"));
     for text in ["", "# comment\n", "[network]"] {
-        assert_starts(&outcome(text, &current), &["0: the file is empty"]);
+        assert_starts(&outcome(text, &current), &["0: the file has no owner"]);
         assert_starts(&outcome_with(text, &current, Options::default()), &[]);
     }
     assert_starts(&outcome("owner = 'default'", &current), &["remove policy", "remove network"]);
@@ -439,23 +478,20 @@ action = 'deny'
 [[network.app.policy]]
 action = 'allow'
 [network.other.service.db]";
-const EDITED: &str = "[network.app]\nservice.kept = {}\npolicy = [{ action = 'deny' }]";
+const EDITED: &str =
+    "owner = 'default'\n[network.app]\nservice.kept = {}\npolicy = [{ action = 'deny' }]";
 
 #[test]
 fn undeclared_objects_on_declared_networks_are_listed() {
     let listed = |owner, prune| {
         let manifest = read(EDITED).unwrap();
         let plan = plan(&manifest, &cluster(MANUAL, owner), Options { prune, adopt: false });
-        let found = warnings(&manifest, &plan.unwrap(), &Default::default(), &[]);
+        let found = warnings(&manifest, &plan.unwrap(), &Default::default());
         found.into_iter().map(|problem| problem.message).collect::<Vec<_>>()
     };
     assert_starts(&listed(None, true), &["service old on app", "policy deny-6 (action=allow) on"]);
     assert_starts(&listed(Some("default"), true), &[]);
-    for (owner, remedy) in [
-        (None, "apply with --adopt"),
-        (Some("default"), "with --prune"),
-        (Some("shop"), "owner shop"),
-    ] {
+    for (owner, remedy) in [(None, "apply with --adopt"), (Some("shop"), "owner shop")] {
         let found = listed(owner, false);
         assert!(found.len() == 2 && found.iter().all(|it| it.ends_with(remedy)), "{found:?}");
     }

@@ -1,30 +1,26 @@
 //! Finds the declarations of a valid file that may not have the intended effect.
 
-use weft_api::types::{DryRunOutcome, ServiceStatus};
-use weft_control::apply::{Change, Manifest, NetworkEntry, Plan, Problem, Undeclared, of_policy};
+use weft_api::types::DryRunOutcome;
+use weft_control::apply::{Manifest, NetworkEntry, Plan, Problem, Undeclared, of_policy};
 use weft_shell::command;
 
-use crate::{networks::policy::open_family, services::service::spanning_warning};
+use crate::networks::policy::open_family;
 
-/// Returns the warnings for a plan whose dry run had `outcome`. `services` are the services that
-/// exist before the plan is applied.
-pub(crate) fn warnings(
-    manifest: &Manifest,
-    plan: &Plan,
-    outcome: &DryRunOutcome,
-    services: &[ServiceStatus],
-) -> Vec<Problem> {
-    let mut problems: Vec<_> = plan.undeclared.iter().map(of_undeclared).collect();
+/// Returns the warnings for a plan whose dry run had `outcome`.
+pub(crate) fn warnings(manifest: &Manifest, plan: &Plan, outcome: &DryRunOutcome) -> Vec<Problem> {
+    let mut problems: Vec<_> =
+        plan.undeclared.iter().map(|object| of_undeclared(manifest, object)).collect();
     problems.extend(manifest.networks.iter().flat_map(|entry| of_policies(entry, outcome)));
-    problems.extend(plan.steps.iter().filter_map(|step| {
-        Some(Problem { line: step.line, message: of_change(&step.change, services)? })
-    }));
     problems
 }
 
 /// Returns the warning for an existing object that the file does not declare.
-fn of_undeclared(object: &Undeclared) -> Problem {
+fn of_undeclared(manifest: &Manifest, object: &Undeclared) -> Problem {
     let remedy = match &object.owner {
+        _ if object.is_owned && manifest.owner.is_none() => {
+            "declare it, or start the file with `owner = \"default\"` and remove it with --prune"
+                .to_owned()
+        }
         _ if object.is_owned => "declare it, or remove it with --prune".to_owned(),
         Some(owner) => format!("it belongs to the file with owner {owner}"),
         None if object.is_audit => {
@@ -36,20 +32,6 @@ fn of_undeclared(object: &Undeclared) -> Problem {
         None => "if the file should manage it, declare it and apply with --adopt".to_owned(),
     };
     Problem { line: None, message: format!("{object} is not in the file and stays; {remedy}") }
-}
-
-/// Returns the warning for a new service, or `None` if the change needs none.
-fn of_change(change: &Change, services: &[ServiceStatus]) -> Option<String> {
-    let Change::CreateService(new) = change else { return None };
-    let before = services
-        .iter()
-        .find(|service| service.name == new.name && service.network.as_str() == new.network)?;
-
-    let replaced = before.from_labels.then(|| {
-        let name = new.name.as_service();
-        format!("service {name} replaces the ports and checks in its containers' labels")
-    });
-    spanning_warning(before).or(replaced)
 }
 
 /// Warns of selectors that match nothing, and of egress that is denied for only one IP family.

@@ -8,6 +8,7 @@ mod replicas;
 pub(crate) mod volumes;
 mod mounts;
 pub(crate) mod homes;
+mod names;
 mod ports;
 mod space;
 
@@ -52,6 +53,7 @@ pub(crate) const TAKES_RISKS: &str = "take the risks that are described above";
 pub(crate) fn refuse(release: &Release<'_>) -> anyhow::Result<()> {
     let Facts { fleet, views, .. } = release.facts;
     homes::check(release)?;
+    names::check(release)?;
     for host in fleet.hosts.values() {
         externals::check(
             release.placement,

@@ -1,15 +1,33 @@
-//! Reports DNS names that several projects on one network use, such as a `db` service in two
-//! Compose projects. A client may then reach the wrong project's container, or get no address.
+//! Reports names that several projects on one network use, such as a `db` service in two Compose
+//! projects. A client may then reach the wrong project's container, or get no address.
 
 use std::collections::BTreeMap;
 
 use weft_api::types::FindingId;
-use weft_control::{Snapshot, cluster::Cluster, records::project_lists::ProjectLists};
+use weft_control::{
+    Snapshot, captures::Capture, cluster::Cluster, records::project_lists::ProjectLists,
+};
 use weft_dns::{ClientKey, Collision};
 use weft_model::{CollectTree as _, Endpoint, Label, NetworkId, QualifiedName};
-use weft_shell::command;
 
-use crate::findings::{Found, found};
+use crate::findings::{Found, Subject, found};
+
+/// Reports the services and allow policies whose bare names match in several projects.
+pub(super) fn captures(cluster: &Cluster) -> Vec<Found> {
+    let mut findings = Vec::new();
+    for network in cluster.networks() {
+        for Capture { object, name, projects, remedy } in cluster.captures(network) {
+            let network = &network.name;
+            let problem = format!(
+                "{object} on network {network} matches {name} in {}",
+                projects.join(" and ")
+            );
+            let subject = Subject::in_network(object, network);
+            findings.push(found(FindingId::NameAmbiguous, subject, problem, remedy));
+        }
+    }
+    findings
+}
 
 /// Reports the name `collisions` that affect running local containers.
 pub(super) fn findings(
@@ -71,41 +89,20 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
     let network = &cluster.network(client.network)?.name;
     let holders = holders(cluster, client.network, name);
     let project = client.project();
-    let declared =
-        cluster.service_for(client, name).filter(|service| service.definition().is_some());
 
-    let (problem, remedy) = if let Some(service) = declared {
-        // A declared service mixes the backends of all projects, unless it is scoped to one.
-        let has_other_project = holders.keys().any(|holder| holder.is_some() && *holder != project);
-        if service.scope().is_some() || !has_other_project {
-            return None;
-        }
-
-        let qualified = QualifiedName::within(name, client)?;
-        let create = command!("weft service create {} --network {}", qualified, network);
-        let problem = format!(
-            "service {name} is declared for all projects, so {} can reach {}",
-            client.name,
-            choices(&holders)
-        );
-        (problem, format!("run `{create}`"))
-    } else {
-        // Without a declared service, the name is ambiguous only if the client's project lacks it
-        // and at least two other projects have it.
-        let is_in_own_project = project.is_some() && holders.contains_key(&project);
-        let project_count = holders.keys().flatten().count();
-        if is_in_own_project || project_count < 2 {
-            return None;
-        }
-
-        let problem =
-            format!("{} uses the name {name}, which leads to several projects", client.name);
-        (problem, format!("use {} instead", choices(&holders)))
-    };
+    // The name is ambiguous only if the client's project lacks it, and at least two others have it.
+    let is_in_own_project = project.is_some() && holders.contains_key(&project);
+    if is_in_own_project || holders.keys().flatten().count() < 2 {
+        return None;
+    }
 
     let within = project.map_or_default(|project| format!(" in project {project}"));
     let subject = format!("name {name}{within} of network {network}");
-    let problem = format!("network {network}: {problem}");
+    let problem = format!(
+        "network {network}: {} uses the name {name}, which leads to several projects",
+        client.name
+    );
+    let remedy = format!("use {} instead", choices(&holders));
     Some(found(FindingId::NameAmbiguous, subject, problem, remedy).about_network(network))
 }
 
@@ -186,8 +183,18 @@ mod tests {
             assert!(remedy.contains("use db.prod or db.staging"), "{remedy}");
             assert!(check(&cluster, &client("prod"), &db).is_none());
         }
-        let spanning = two_projects(&app).service(1, 1, &Service::bare(db.clone(), app.id)).build();
-        let remedy = ambiguous(&spanning, &client("prod"), &db).unwrap().remedy;
-        assert_eq!(remedy, "run `weft service create db.prod --network app`");
+    }
+
+    #[test]
+    fn service_for_several_projects_is_reported() {
+        let app = network(1, "app");
+        assert_eq!(captures(&two_projects(&app).build()), []);
+
+        let db = Service::bare("db".parse().unwrap(), app.id);
+        let findings = captures(&two_projects(&app).service(1, 1, &db).build());
+
+        let [Found { subject, remedy, .. }] = &findings[..] else { panic!("{findings:?}") };
+        assert_eq!(subject, "service db in network app");
+        assert!(remedy.contains("--vip none && weft service rm db --network app`"), "{remedy}");
     }
 }

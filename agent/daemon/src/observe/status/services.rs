@@ -89,17 +89,20 @@ impl Report {
     pub fn service(&self, name: &Label, network: Option<&str>) -> Result<ServiceStatus, Refusal> {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
-        let mut parts: Vec<Part<'_>> = match network {
-            Some(text) => Part::find(cluster, find(cluster, text)?.id, name).into_iter().collect(),
-            None => cluster
-                .networks()
-                .filter_map(|network| Part::find(cluster, network.id, name))
-                .collect(),
+        let networks: Vec<_> = match network {
+            Some(text) => vec![find(cluster, text)?],
+            None => cluster.networks().collect(),
         };
-        // A project's containers are often on several networks. Prefer the networks on which the
-        // service is declared for that project.
+        let mut parts = Vec::new();
+        for network in networks {
+            let stored = cluster.stored_service(network.id, name)?;
+            parts.extend(Part::find(cluster, network.id, stored.unwrap_or(name)));
+        }
+
+        // A project's containers are often on several networks. If the service is declared for that
+        // project, skip the networks on which it is not declared.
         if parts.iter().any(|part| part.whole.scope().is_some()) {
-            parts.retain(|part| part.whole.scope().is_some());
+            parts.retain(|part| part.definition().is_some());
         }
 
         let name = name.as_service();

@@ -79,9 +79,12 @@ fn records(
 ) -> Vec<NameRecord> {
     let cluster = &snapshot.cluster;
     let bare = name.trim_prefix("tasks.");
-    let service = QualifiedName::parse_record_name(bare)
-        .ok()
-        .and_then(|name| cluster.service(network.id, &name));
+    let service = QualifiedName::parse_record_name(bare).ok().and_then(|name| {
+        // If no other container has the name, it leads to the one project's service.
+        let bound =
+            || cluster.service(network.id, cluster.stored_service(network.id, &name).ok()??);
+        cluster.service(network.id, &name).or_else(bound)
+    });
     let search = Search {
         snapshot,
         directory,

@@ -319,8 +319,8 @@ impl Draw<'_> {
         let protocol = self.pick(&[Protocol::Tcp, Protocol::Tcp, Protocol::Udp]);
         let policy = Policy {
             action,
-            from: self.selector(),
-            to: if to_cidr.is_empty() { self.selector() } else { Selector::default() },
+            from: self.selector(action),
+            to: if to_cidr.is_empty() { self.selector(action) } else { Selector::default() },
             to_cidr,
             to_domain: Vec::new(),
             ports: self
@@ -342,11 +342,12 @@ impl Draw<'_> {
         }
     }
 
-    fn selector(&mut self) -> Selector {
+    fn selector(&mut self, action: Action) -> Selector {
         let mut selector = Selector::default();
         match self.rng.random_range(0..5) {
             0 => {}
-            1 => selector.name = Some(self.pick(&CONTAINERS).to_owned()),
+            // An allow would bind the name to the container's project, which the model lacks.
+            1 if action == Action::Deny => selector.name = Some(self.pick(&CONTAINERS).to_owned()),
             2 => selector.name = Some(self.service_name()),
             _ => selector.labels = [("role".to_owned(), self.pick(&ROLES).to_owned())].into(),
         }

@@ -2,5 +2,6 @@
 
 mod data;
 mod hosts;
+mod names;
 mod placement;
 mod release;

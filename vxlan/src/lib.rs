@@ -61,6 +61,7 @@ pub use reconciler::{
     handle::{Config, DataPlane, StartError},
     pass::{DetachError, QueryError},
 };
+pub use sandbox::next_hop::next_hop;
 pub use sandbox::{
     default_route::set_default_routes,
     dns_redirect::{DNS_HEARTBEAT_PORT, DnsRedirect, redirect_dns, refuse_dns, rewrite_dns},

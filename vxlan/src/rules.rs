@@ -16,7 +16,7 @@ use ipnet::IpNet;
 
 pub(crate) use host::{Confinement, HostState, host_tables, of_host};
 pub(crate) use network::{FOREIGN, NetworkRules, has_egress, network_tables, targets_collide};
-pub(crate) use policy::{admitted, block_decisions, has_policies, udp, verdict};
+pub(crate) use policy::{admitted, block_decisions, forwarded, has_policies, udp, verdict};
 
 use crate::sys::nft::Table;
 

@@ -10,3 +10,4 @@ pub(crate) mod attach;
 pub(crate) mod error;
 pub(crate) mod reject_route;
 pub(crate) mod shaping;
+pub(crate) mod next_hop;

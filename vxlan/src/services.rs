@@ -33,7 +33,6 @@ use std::{
 use weft_desired::{Counters, Frontend, NetworkBalance};
 use weft_model::{CollectTree as _, MacAddr, Protocol};
 
-pub(crate) use self::{base::USER, dead_backends::AddressesInUse, growth::only_adds_backends};
 use self::{
     conntrack::{Connection, Identity},
     dead_backends::Suspects,
@@ -42,6 +41,7 @@ use self::{
     set::{Element, Set},
     stranded::{FormerBackends, is_ingress_flow},
 };
+pub(crate) use self::{dead_backends::AddressesInUse, growth::only_adds_backends};
 use crate::{
     OverlayNetwork,
     sys::{

@@ -9,9 +9,10 @@ pub use crate::{
     balancer::published_paths::{PublishedRange, published_ranges},
     host_port::places,
     policies::{
-        host_access::refusing_host,
+        host_access::{closed_to_host, refusing_host},
         projection::{
-            NameRules, all_policies, decide_named, host_addresses, own_addresses, refusing_name,
+            ExposedHost, NameRules, SourcePlace, all_policies, decide_named, gives_egress,
+            host_addresses, own_addresses, refusing_name,
         },
     },
 };

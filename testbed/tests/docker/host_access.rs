@@ -48,7 +48,8 @@ fn host_reaches_only_its_own_unguarded_containers() -> anyhow::Result<()> {
         Ok(())
     };
 
-    host.weft("policy deny app --from web --to db")?.ok()?;
+    host.weft("policy deny app --to db")?.ok()?;
+    host.weft("policy deny app --from db --to web")?.ok()?;
     eventually(TIMEOUT, "db is closed", || is_closed(db[0]).then_some(()).context("it is open"))?;
     for (family, loopback) in ["127.0.0.1", "::1"].into_iter().enumerate() {
         for by in [By::Tcp, By::Udp] {
@@ -89,6 +90,7 @@ fn host_reaches_only_its_own_unguarded_containers() -> anyhow::Result<()> {
     routes(web[0], "wfu")?;
 
     host.weft("expose app")?.ok()?;
+    host.weft("policy allow app --from h1 --to db")?.ok()?;
     routes(web[0], "wfx")?;
     for ip in [web[0], db[0], far[0], far[1]] {
         ensure!(!gateways.contains(&seen(By::Tcp, (ip, PORT))?));
@@ -123,7 +125,8 @@ fn deny_warns_of_a_proxy_on_the_host_and_the_remedy_works() -> anyhow::Result<()
     for (command, warns) in [
         ("policy deny app --audit", false),
         ("policy deny app --to-cidr 192.0.2.0/24", false),
-        ("policy deny app --from other --port 22 --dry-run", true),
+        ("policy deny app --from web --port 22", false),
+        ("policy deny app --port 22 --dry-run", true),
         (&format!("apply -f {} --dry-run", file.display()), true),
         (&format!("apply -f {}", file.display()), true),
         (&format!("apply -f {}", file.display()), false),

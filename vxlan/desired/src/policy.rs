@@ -30,6 +30,9 @@ pub struct NetworkPolicy {
     pub egress: EgressPolicy,
     /// The verdict of each of the network's policies, including those that match no local endpoint.
     pub verdicts: BTreeMap<Label, Verdict>,
+    /// Whether broadcast and multicast between endpoints are dropped, apart from ARP and neighbour
+    /// discovery.
+    pub drops_multicast: bool,
     /// Whether the kernel records [`Flows`](crate::Flows). Recording never affects a verdict.
     pub record: bool,
     /// The endpoint that has each address. When an address moves to another endpoint, its
@@ -123,6 +126,7 @@ impl NetworkPolicy {
             allowed_by,
             egress,
             verdicts,
+            drops_multicast,
             record,
             owners,
             host_access: _,
@@ -131,8 +135,9 @@ impl NetworkPolicy {
         let has_entries = !allowed.is_empty()
             || [denied, audited, allowed_by].iter().any(|entries| !entries.is_empty());
         let has_metadata = !groups.is_empty() || !verdicts.is_empty() || !owners.is_empty();
+        let has_egress = *egress != EgressPolicy::default();
 
-        *record || has_entries || has_metadata || *egress != EgressPolicy::default()
+        *drops_multicast || *record || has_entries || has_metadata || has_egress
     }
 
     /// Turns host access on, and adds `open` to the addresses that the host may connect to.

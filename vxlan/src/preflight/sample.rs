@@ -133,11 +133,12 @@ pub(super) fn services() -> NetworkBalance {
 }
 
 /// Returns an inbound and an egress deny policy, with flow recording and the rules for domains,
-/// learning and access from the host.
+/// learning, multicast and access from the host.
 fn policy() -> NetworkPolicy {
     let group = 2;
     let class = EgressPolicy::HOST_CLASS;
-    let mut policy = NetworkPolicy { record: true, ..NetworkPolicy::default() };
+    let mut policy =
+        NetworkPolicy { drops_multicast: true, record: true, ..NetworkPolicy::default() };
 
     policy.groups.extend(ips(REMOTE).map(|ip| (ip, group)));
     policy.denied.extend(ips(LOCAL).map(|to| (Connection { group, to, port: None }, name())));

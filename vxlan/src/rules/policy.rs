@@ -13,6 +13,8 @@ mod egress;
 pub(crate) mod admitted;
 mod hairpin;
 mod inbound;
+pub(crate) mod forwarded;
+mod multicast;
 pub(crate) mod udp;
 pub(crate) mod verdict;
 
@@ -42,6 +44,10 @@ impl PolicyRules {
         inbound::add(&mut rules, network, ports);
 
         let policy = &network.policy;
+        if policy.drops_multicast {
+            rules.chains.push(multicast::chain(network));
+        }
+
         let mut forward = Vec::new();
         if has_egress && has_policies(network) {
             forward.push(egress::add(&mut rules, policy));
@@ -51,7 +57,7 @@ impl PolicyRules {
         }
         if !forward.is_empty() {
             rules.chains.push(Chain::hooked(INET, "connect", ["filter", "forward", "10"], forward));
-            verdict::add(&mut rules, INET, policy);
+            verdict::add(&mut rules, INET, policy, Vec::new());
         }
         rules
     }

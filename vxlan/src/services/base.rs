@@ -31,23 +31,8 @@ pub(crate) fn rules(gateway_mac: MacAddr, gateways: &BTreeSet<IpAddr>, seed: u32
     chains.extend([dispatch(), requests(), answers()]);
     chains.extend([retired::chain(), resets(gateways), lost_backends()]);
     chains.extend(redirect_replies(gateway_mac));
-    Ruleset::new(Set::all().map(declaration).collect(), chains).with_extra_script(USER)
+    Ruleset::new(Set::all().map(declaration).collect(), chains)
 }
-
-/// The table for users' own rules. weft creates it if it is missing and never modifies it.
-///
-/// Users could create their own tables, but this one already has the right priorities relative to
-/// weft's chains.
-pub(crate) const USER: &str = "\
-table inet weft-user {
-	chain prerouting {
-		type filter hook prerouting priority -160; policy accept;
-	}
-	chain forward {
-		type filter hook forward priority -10; policy accept;
-	}
-}
-";
 
 /// Builds the chain that rejects connections to a frontend without backends, so that clients fail
 /// fast.

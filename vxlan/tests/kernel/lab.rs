@@ -342,6 +342,12 @@ impl Host {
     }
 }
 
+/// Creates the table for users' rules, as releases up to 0.9.0 did in a network's namespace.
+pub(crate) fn add_user_table(namespace: &Namespace) {
+    let chain = "chain forward { type filter hook forward priority -10; }";
+    run(namespace, &format!("nft 'table inet weft-user {{ {chain}; }}'"));
+}
+
 /// A test network. Network `n` has VNI 4096 + `n`, and all networks use the same subnets.
 #[derive(Clone, Debug)]
 pub(crate) struct Net {

@@ -31,6 +31,7 @@ mod policy;
 mod policy_domains;
 mod policy_egress;
 mod policy_flows;
+mod policy_side_doors;
 mod policy_survival;
 mod ports;
 mod repair;

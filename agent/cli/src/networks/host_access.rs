@@ -1,5 +1,5 @@
-//! Warns that a deny policy also blocks each destination's own host from connecting to it, whatever
-//! the policy's sources and ports are. The list of broken flows cannot show this, because
+//! Warns that a deny policy for all sources also blocks each destination's own host from connecting
+//! to it, whatever the policy's ports are. The list of broken flows cannot show this, because
 //! connections from a host are not recorded.
 
 use weft_api::{text::first_names, types::ClosedToHosts};

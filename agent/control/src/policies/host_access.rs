@@ -1,10 +1,10 @@
 //! Decides which of its own containers a host may connect to without `weft expose`.
 //!
-//! The host has no identity that a policy could allow. It therefore loses access to every container
-//! that a deny policy might select as its destination.
+//! The host has no identity that a policy could select. Only a deny policy for all sources therefore
+//! applies to it, and closes every container that the policy might select as its destination.
 
 use weft_desired::NetworkPolicy;
-use weft_model::{Endpoint, Label, Network, PolicyAction};
+use weft_model::{Endpoint, Label, Network, Policy, PolicyAction, Selector};
 
 use super::projection::all_policies;
 use crate::{
@@ -50,12 +50,15 @@ pub fn refusing_host<'a>(
     network: &Network,
     to: &Endpoint,
 ) -> Option<&'a Label> {
-    for (name, rule) in all_policies(cluster, network) {
-        let Some(destination) = rule.to() else { continue };
-        let is_enforced_deny = rule.action == PolicyAction::Deny && !rule.audit;
-        if is_enforced_deny && destination.matches(cluster.identity(to)).is_possible() {
-            return Some(name);
-        }
-    }
-    None
+    let closes = |policy: &Policy| {
+        closed_to_host(policy)
+            .is_some_and(|destination| destination.matches(cluster.identity(to)).is_possible())
+    };
+    all_policies(cluster, network).find(|(_, policy)| closes(policy)).map(|(name, _)| name)
+}
+
+/// Returns the selector of the containers that `policy` closes to their host, if there are any.
+pub fn closed_to_host(policy: &Policy) -> Option<&Selector> {
+    let is_enforced_deny = policy.action == PolicyAction::Deny && !policy.audit;
+    policy.to().filter(|_| is_enforced_deny && policy.from.is_any())
 }

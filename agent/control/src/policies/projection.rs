@@ -6,6 +6,7 @@
 
 mod egress;
 mod domains;
+mod exposed_host;
 mod groups;
 mod published;
 mod table;
@@ -24,8 +25,12 @@ use weft_model::{
     PolicyPort, Selector,
 };
 
-pub use self::domains::{NameRules, decide_named, host_addresses, refusing_name};
+pub use self::{
+    domains::{NameRules, decide_named, gives_egress, host_addresses, refusing_name},
+    exposed_host::{ExposedHost, SourcePlace},
+};
 use self::{
+    exposed_host::is_host,
     groups::Groups,
     published::{PublishedPorts, Restrictions},
     table::Table,
@@ -89,12 +94,11 @@ pub fn decide(
 ) -> Option<Ruling> {
     // A policy with `--to-host` covers only the addresses of the host that `from` runs on.
     let is_own_host = |ip| {
-        let placed = cluster.endpoints(network.id).find(|placed| placed.endpoint.id == from.id);
-        let host = placed.and_then(|placed| cluster.node(placed.node));
+        let host = node_of(cluster, from).and_then(|node| cluster.node(node));
         host.is_some_and(|host| own_addresses(host).any(|own| own == ip))
     };
 
-    ruling(cluster, network, from, port, |policy| match to {
+    let direct = ruling(cluster, network, from, port, |policy| match to {
         Target::Endpoint(to) => {
             policy.destination().map_or(Match::No, |selector| test(cluster, selector, Some(to)))
         }
@@ -103,7 +107,41 @@ pub fn decide(
         Target::Outside(ip) | Target::Host(ip) => {
             (policy.covers_address(ip) || policy.is_learning()).into()
         }
+    });
+
+    let as_egress = match to {
+        Target::Endpoint(to) => ruling_as_egress(cluster, network, (from, to), port),
+        Target::Outside(_) | Target::Host(_) => None,
+    };
+    // Choose the stricter ruling: a deny, then an audit, then an allow.
+    let rulings = direct.into_iter().chain(as_egress);
+    rulings.min_by_key(|ruling| (ruling.verdict == Verdict::Allowed, ruling.verdict))
+}
+
+/// Returns the verdict of the egress policies for a connection from a container to an exposed host.
+/// Returns `None` for other ends, or if no policy matches.
+fn ruling_as_egress(
+    cluster: &Cluster,
+    network: &Network,
+    (from, to): (&Endpoint, &Endpoint),
+    port: Option<PolicyPort>,
+) -> Option<Ruling> {
+    if is_host(from) || !is_host(to) {
+        return None;
+    }
+
+    let node = node_of(cluster, to);
+    let host = ExposedHost::of(to, node.and_then(|node| cluster.node(node)))?;
+    let place = SourcePlace::this_host_if(node.is_some() && node == node_of(cluster, from));
+    ruling(cluster, network, from, port, |policy| {
+        host.is_reached_by(policy, place, |selector| test(cluster, selector, Some(to)))
     })
+}
+
+/// Returns the node that has `endpoint`, unless the endpoint is gone.
+fn node_of(cluster: &Cluster, endpoint: &Endpoint) -> Option<NodeId> {
+    let mut running = cluster.endpoints(endpoint.network);
+    running.find(|placed| placed.endpoint.id == endpoint.id).map(|placed| placed.node)
 }
 
 /// Returns the verdict for a connection from `from`, or `None` if no policy matches it. `reaches`
@@ -159,10 +197,12 @@ pub(crate) fn network_policy(
     state: &LocalState,
     network: &Network,
 ) -> NetworkPolicy {
-    let policies = Policies { cluster, by_name: all_policies(cluster, network).collect_tree() };
-    if policies.by_name.is_empty() {
+    let by_name: BTreeMap<_, _> = all_policies(cluster, network).collect_tree();
+    if by_name.is_empty() {
         return NetworkPolicy::default();
     }
+    let own_host = OwnHost::of(cluster.node(me), state, network);
+    let policies = Policies { cluster, by_name, own_host };
 
     let Holders { sources, destinations } = Holders::of(cluster, state, network);
     // A container could bypass a deny by connecting to a port that its target publishes on a host.
@@ -180,6 +220,8 @@ pub(crate) fn network_policy(
             .iter()
             .map(|(name, policy)| ((*name).clone(), table::verdict(policy)))
             .collect_tree(),
+        // An application that an allow policy admits may need multicast to find its peers.
+        drops_multicast: network.options.isolated && !policies.allows_between_endpoints(),
         record: true,
         ..NetworkPolicy::default()
     };
@@ -245,6 +287,8 @@ fn add_verdicts(result: &mut NetworkPolicy, group: u32, ips: &[IpAddr], table: &
 struct Sender<'a> {
     policies: Names<'a>,
     restrictions: Restrictions<'a>,
+    /// The policies for the endpoint's egress to this host's exposed address.
+    to_own_host: Names<'a>,
 }
 
 impl<'a> Sender<'a> {
@@ -255,7 +299,7 @@ impl<'a> Sender<'a> {
     ) -> Self {
         let selecting = policies.with_source(endpoint);
         let restrictions = exposed.restrictions(policies, &selecting, endpoint);
-        Self { policies: selecting, restrictions }
+        Self { policies: selecting, restrictions, to_own_host: policies.to_own_host(endpoint) }
     }
 }
 
@@ -266,6 +310,8 @@ struct Receiver<'a> {
     holders: BTreeSet<Names<'a>>,
     /// The ports that are published on the address, as indexes into the list in `PublishedPorts`.
     ports: BTreeSet<usize>,
+    /// Whether the address is the host's own, from `weft expose`.
+    is_own_host: bool,
 }
 
 impl<'a> Receiver<'a> {
@@ -277,10 +323,11 @@ impl<'a> Receiver<'a> {
     ) -> BTreeMap<Self, Vec<IpAddr>> {
         let mut receivers: BTreeMap<Self, Vec<IpAddr>> = BTreeMap::new();
         for (ip, holders) in destinations {
+            let is_own_host = holders.iter().flatten().any(|holder| is_host(holder));
             let holders =
                 holders.into_iter().map(|holder| policies.with_destination(holder)).collect_tree();
             let ports = exposed.by_address.get(&ip).cloned().unwrap_or_default();
-            receivers.entry(Self { holders, ports }).or_default().push(ip);
+            receivers.entry(Self { holders, ports, is_own_host }).or_default().push(ip);
         }
         receivers
     }
@@ -297,7 +344,10 @@ impl<'a> Receiver<'a> {
             .iter()
             .flat_map(|sender| self.holders.iter().map(move |holder| (sender, holder)));
         let tables = pairs.map(|(sender, holder)| {
-            let table = policies.table(&(&sender.policies & holder));
+            let mut table = policies.table(&(&sender.policies & holder));
+            if self.is_own_host {
+                table = table.strictest(policies.table(&sender.to_own_host));
+            }
             exposed.restrict(table, &self.ports, &sender.restrictions)
         });
         tables.reduce(Table::strictest)
@@ -360,6 +410,22 @@ impl<'a> Holders<'a> {
     }
 }
 
+/// This host, if it has its own endpoint on the network.
+struct OwnHost<'a> {
+    addresses: ExposedHost,
+    endpoint: &'a Endpoint,
+    state: &'a LocalState,
+}
+
+impl<'a> OwnHost<'a> {
+    fn of(node: Option<&Node>, state: &'a LocalState, network: &Network) -> Option<Self> {
+        state.endpoints.of(network.id).find_map(|local| {
+            let addresses = ExposedHost::of(&local.endpoint, node)?;
+            Some(Self { addresses, endpoint: &local.endpoint, state })
+        })
+    }
+}
+
 /// The names of some of a network's policies.
 type Names<'a> = BTreeSet<&'a Label>;
 
@@ -367,6 +433,7 @@ type Names<'a> = BTreeSet<&'a Label>;
 struct Policies<'a> {
     cluster: &'a Cluster,
     by_name: BTreeMap<&'a Label, &'a Policy>,
+    own_host: Option<OwnHost<'a>>,
 }
 
 impl<'a> Policies<'a> {
@@ -375,6 +442,30 @@ impl<'a> Policies<'a> {
         self.by_name
             .values()
             .any(|policy| policy.action == PolicyAction::Deny && !policy.is_egress())
+    }
+
+    /// Returns whether any policy allows connections from one endpoint to another.
+    fn allows_between_endpoints(&self) -> bool {
+        self.by_name
+            .values()
+            .any(|policy| policy.action == PolicyAction::Allow && policy.destination().is_some())
+    }
+
+    /// Returns the policies for the egress of `source` to this host's exposed address. There are
+    /// none if the source is another host, because egress policies apply only to containers.
+    fn to_own_host(&self, source: Option<&Endpoint>) -> Names<'a> {
+        let Some(host) = &self.own_host else { return Names::new() };
+        if source.is_some_and(is_host) {
+            return Names::new();
+        }
+
+        let is_local = source.is_some_and(|source| host.state.endpoints.get(source.id).is_some());
+        let place = SourcePlace::this_host_if(is_local);
+        let selects_host = |selector: &Selector| self.test(selector, Some(host.endpoint));
+        self.applying(|policy| {
+            let reaches = host.addresses.is_reached_by(policy, place, selects_host);
+            self.test(&policy.from, source).and(reaches)
+        })
     }
 
     /// Returns the policies for connections from `endpoint` to other endpoints.

@@ -1,21 +1,27 @@
 //! The API route that reports what a list of changes would do, without applying them. It serves
 //! `weft apply`, and the commands that may close a published port.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use axum::extract::State;
 use weft_api::types::{
     ClosedPort, ClosedToHosts, DryRun, DryRunOutcome, FlowReport, PolicyStatus, RefusedChange,
+    ReplacedLabels,
 };
 use weft_control::{
     HOST_SANDBOX,
     apply::Change,
     cluster::{Cluster, lookup},
-    projection::refusing_host,
+    policies::effect::Judge,
+    projection::{closed_to_host, refusing_host},
     refusal::Refusal,
+    request::Planned,
 };
 use weft_flows::{FlowQuery, broken};
-use weft_model::{CollectTree as _, Network, PolicyAction};
+use weft_model::{CollectTree as _, Network, Service};
 use weft_storage::off_worker;
 
 use super::{Answer, Api, Body, Json, name_refusals, routes::routes};
@@ -44,13 +50,29 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
         outcome.networks.push(Network { host_access: false, ..Network::clone(network) });
     }
 
+    outcome.unmatched = first_unmatched(&before, &request.changes);
     outcome.closed_ports = closed_ports(&before, &after);
+    outcome.replaced_labels = replaced_labels(&before, &after, &request.changes);
     outcome.name_refusals = name_refusals::after(&api, &request.changes, &after).await?;
     if request.flows {
         let networks = networks_with_policy_changes(&request.changes);
         outcome.broken = Some(broken_flows(&api, networks, after).await?);
     }
     Ok(Json(outcome))
+}
+
+/// Returns the first of `changes` that adds a deny which matches none of the running containers.
+fn first_unmatched(cluster: &Cluster, changes: &[Change]) -> Option<RefusedChange> {
+    let nothing_else = Planned::default();
+    let mut judges = BTreeMap::new();
+    changes.iter().enumerate().find_map(|(index, change)| {
+        let Change::AddPolicy { network, policy, .. } = change else { return None };
+        let network = cluster.find_network(network.as_str())?;
+        let judge =
+            judges.entry(network.id).or_insert_with(|| Judge::new(cluster, network, &nothing_else));
+        let refusal = judge.check_matches(&policy.to_policy()).err()?;
+        Some(RefusedChange { index, error: refusal.message })
+    })
 }
 
 /// Returns the names of the networks in which `changes` add or remove a policy.
@@ -70,6 +92,31 @@ fn closed_ports(before: &Cluster, after: &Cluster) -> Vec<ClosedPort> {
         Some(ClosedPort { network, service: service.name.clone(), publication: *port })
     });
     closed.collect()
+}
+
+/// Returns the label settings that `changes` override without stating them.
+fn replaced_labels(before: &Cluster, after: &Cluster, changes: &[Change]) -> Vec<ReplacedLabels> {
+    let mut replaced = Vec::new();
+    for (definition, mut settings) in before.labels_replaced_in(after) {
+        let stated = match changes {
+            // Publishing a port copies the labels' other settings. Do not count those, because the
+            // copies would ignore a later edit of the labels.
+            [Change::PublishPort { publication, .. }] => Service {
+                published: vec![**publication],
+                ..Service::bare(definition.name.clone(), definition.network)
+            },
+            _ => definition.clone(),
+        };
+        settings.retain(|setting| !setting.is_kept_by(&stated));
+
+        if let Some(network) = after.network(definition.network)
+            && !settings.is_empty()
+        {
+            let service = definition.name.clone();
+            replaced.push(ReplacedLabels { network: network.name.clone(), service, settings });
+        }
+    }
+    replaced
 }
 
 /// Returns the containers of `network` that their hosts can reach directly `before` a change, but
@@ -105,7 +152,7 @@ fn closed_to_hosts(before: &Cluster, after: &Cluster, network: &Network) -> Opti
     (awaits_containers || !closed.containers.is_empty()).then_some(closed)
 }
 
-/// Returns the policies of `network` that deny connections to containers, and that only `after` has.
+/// Returns the policies of `network` that close containers to their host, and that only `after` has.
 fn new_denies(before: &Cluster, after: &Cluster, network: &Network) -> Vec<PolicyStatus> {
     let mut known = Vec::new();
     if before.network(network.id).is_some() {
@@ -114,9 +161,8 @@ fn new_denies(before: &Cluster, after: &Cluster, network: &Network) -> Vec<Polic
 
     let mut denies = Vec::new();
     for status in policy_statuses(after, network) {
-        let policy = status.policy.to_policy();
-        let is_deny = policy.action == PolicyAction::Deny && !policy.audit && policy.to().is_some();
-        if is_deny && known.iter().all(|old| old.policy != status.policy) {
+        let closes_host = closed_to_host(&status.policy.to_policy()).is_some();
+        if closes_host && known.iter().all(|old| old.policy != status.policy) {
             denies.push(status);
         }
     }

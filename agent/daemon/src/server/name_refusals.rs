@@ -11,7 +11,7 @@ use weft_control::{
     request::Request,
 };
 use weft_flows::{FlowQuery, name_refusals};
-use weft_model::{Label, Network};
+use weft_model::{Label, Network, PolicyAction};
 use weft_storage::off_worker;
 
 use super::Api;
@@ -28,10 +28,6 @@ pub(super) async fn keep_names(
     let Ok(network) = lookup::network(&before, network) else { return Ok(()) };
     let policy = request.to_policy();
     if !policy.may_start_refusal() {
-        return Ok(());
-    }
-    // DNS refuses names only where there is a domain policy.
-    if !policy.has_domains() && !has_domains(&before) {
         return Ok(());
     }
 
@@ -74,7 +70,7 @@ pub(super) async fn after(
         .networks()
         .filter(|network| changes.iter().any(|change| may_refuse(change, &before, network)));
     let networks: Vec<_> = affected.cloned().collect();
-    if networks.is_empty() || !has_domains(&after) {
+    if networks.is_empty() || !denies_egress(&after) {
         return Ok(Vec::new());
     }
 
@@ -104,7 +100,8 @@ fn may_refuse(change: &Change, before: &Cluster, changed: &Network) -> bool {
     }
 }
 
-fn has_domains(cluster: &Cluster) -> bool {
+/// Returns whether any policy denies egress. Otherwise DNS refuses no name.
+fn denies_egress(cluster: &Cluster) -> bool {
     let mut policies = cluster.networks().flat_map(|network| cluster.policies(network.id));
-    policies.any(|(_, policy)| policy.has_domains())
+    policies.any(|(_, policy)| policy.action == PolicyAction::Deny && policy.is_egress())
 }

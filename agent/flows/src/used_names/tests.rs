@@ -85,6 +85,28 @@ fn suggestion_lists_the_names_that_it_would_refuse() {
 }
 
 #[test]
+fn suggestion_keeps_the_names_of_a_service_without_egress() {
+    let before = cluster(&[json!({"action": "deny", "audit": true})]);
+    let report = observe(&before, &[(0, NAMES[0]), (2, NAMES[2])]);
+    let draft = json!({
+        "network": "app", "owner": "suggested-app", "observed_seconds": 0, "gaps": [],
+        "omitted": [], "other_gateway": [], "audits": [],
+        "policies": [
+            {"action": "allow", "from": {"name": "app"}, "to_cidr": ["192.0.2.7/32"]},
+            {"action": "deny", "to_cidr": ["0.0.0.0/0"]},
+        ],
+    });
+
+    let draft = serde_json::from_value(draft).unwrap();
+    let suggestion = added_to(draft, &before, &report, &Hints::default());
+
+    let lookups = suggestion.policies.iter().filter(|entry| entry.policy.is_lookup());
+    let kept =
+        lookups.map(|entry| (entry.policy.from.to_string(), entry.policy.resolves(NAMES[2])));
+    assert_eq!(kept.collect::<Vec<_>>(), [("db.shop".to_owned(), true)]);
+}
+
+#[test]
 fn removed_allow_keeps_a_limited_number_of_names() {
     let policies = [
         json!({"action": "allow", "from": {"name": "app"}, "to_domain": [NAMES[0]]}),

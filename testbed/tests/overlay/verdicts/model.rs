@@ -75,7 +75,9 @@ pub(super) fn resolves(policies: &BTreeMap<String, Policy>, from: &Terms, name: 
         whole().any(|policy| policy.verdict == Verdict::Denied && policy.ports.is_empty())
             && whole().all(|policy| policy.verdict != Verdict::Allowed)
     };
-    own().all(|policy| policy.domains.is_empty())
+    let has_only_addresses = own().all(|policy| policy.domains.is_empty())
+        && own().any(|policy| policy.verdict == Verdict::Allowed && !policy.ranges.is_empty());
+    has_only_addresses
         || own().any(|policy| policy.covers(name))
         || !(is_closed(false) && is_closed(true))
 }
@@ -161,7 +163,7 @@ impl Policy {
     pub(super) fn command(&self, network: &str) -> String {
         let mut words = vec![match self.verdict {
             Verdict::Allowed => format!("policy allow {network}"),
-            Verdict::Denied => format!("policy deny {network}"),
+            Verdict::Denied => format!("policy deny {network} --force"),
             Verdict::Audited => format!("policy deny {network} --audit"),
         }];
         words.extend(self.from.iter().map(|term| format!("--from {term}")));

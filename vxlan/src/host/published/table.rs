@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     EXPOSED_PREFIX,
-    services::USER,
     sys::nft::{
         ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, family_names,
         protocol_of, split_address,
@@ -66,6 +65,21 @@ pub(super) fn rules(
     ]);
     Ruleset::new(dnat_maps().into(), chains).with_extra_script(USER)
 }
+
+/// The table for users' own rules. weft creates it if it is missing and never modifies it.
+///
+/// Users could create their own tables, but this one already has the right priorities relative to
+/// weft's chains.
+const USER: &str = "\
+table inet weft-user {
+	chain prerouting {
+		type filter hook prerouting priority -160; policy accept;
+	}
+	chain forward {
+		type filter hook forward priority -10; policy accept;
+	}
+}
+";
 
 fn dnat_maps() -> [Declaration; 6] {
     SETS.map(|(set, family, bound)| {

@@ -197,6 +197,7 @@ fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> Excerpt {
         allowed_by: verdicts(&policy.allowed_by),
         egress: EgressPolicy { groups: scope.by_mac(&policy.egress.groups), ..Default::default() },
         verdicts: policy.verdicts.clone(),
+        drops_multicast: policy.drops_multicast,
         record: policy.record,
         owners: scope.by_ip(&policy.owners),
         host_access: policy.host_access.as_ref().map(in_scope),

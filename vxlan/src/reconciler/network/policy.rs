@@ -7,16 +7,20 @@
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     time::{Duration, SystemTime},
 };
 
-use weft_model::{CollectTree as _, Label};
+use weft_model::{CollectTree as _, Family, Label};
 
 use super::NetworkKernel;
 use crate::{
-    Decision, Flow, Flows, NetworkPolicy, Verdict,
+    Decision, Flow, Flows, NetworkPolicy, OverlayNetwork, Verdict,
     reconciler::flow_reading::FlowReading,
-    rules::verdict::{self, HITS, RECORDED, TABLES, UNRECORDED},
+    rules::{
+        forwarded,
+        verdict::{self, HITS, RECORDED, TABLES, UNRECORDED},
+    },
     sys::{
         nft::{SetId, address_of, delete_elements, protocol_of},
         reconcile::KernelError,
@@ -69,15 +73,18 @@ impl NetworkKernel {
     pub(crate) fn flows(&mut self, lists_open: bool) -> Result<FlowReading, KernelError> {
         let mut open = Vec::new();
         let mut policy_names = BTreeMap::new();
+        let mut through_forwarders = Vec::new();
         if let Some(network) = self.last_desired.clone() {
             if lists_open {
                 open = self.open_flows(&network)?;
             }
             policy_names = names(&network.policy);
+            through_forwarders = self.forwarded_flows(&network, &policy_names)?;
         }
 
         let at = SystemTime::now();
-        let recorded = self.recorded_flows(&policy_names)?;
+        let mut recorded = self.recorded_flows(&policy_names)?;
+        recorded.flows.extend(through_forwarders);
         Ok(FlowReading { network: self.id, at, recorded, open, is_last: false })
     }
 
@@ -103,6 +110,28 @@ impl NetworkKernel {
         Ok(recorded)
     }
 
+    /// Reads the flows that endpoints have routed through local forwarders. Each has its forwarder
+    /// as the destination.
+    fn forwarded_flows(
+        &mut self,
+        network: &OverlayNetwork,
+        policy_names: &BTreeMap<u32, Label>,
+    ) -> Result<Vec<Flow>, KernelError> {
+        let mut flows = Vec::new();
+        if network.forwarders.is_empty() {
+            return Ok(flows);
+        }
+
+        for set in forwarded::RECORDED.into_iter().flatten() {
+            for (key, counted) in self.counted((forwarded::TABLE, set))? {
+                if let Some(key) = with_forwarders_address(&key, network) {
+                    flows.extend(flow(&key, &counted, false, policy_names));
+                }
+            }
+        }
+        Ok(flows)
+    }
+
     /// Reads the counter and expiry of each element in `set`. The result is a map, which removes
     /// the duplicates that a dump can contain while the set is changing.
     fn counted(&mut self, set: SetId) -> Result<BTreeMap<Vec<u8>, Counted>, KernelError> {
@@ -124,6 +153,22 @@ fn names(policy: &NetworkPolicy) -> BTreeMap<u32, Label> {
     let mark =
         |name: &Label, verdict| verdict::mark(&Decision { verdict, policy: Some(name.clone()) });
     verdicts.into_iter().map(|(name, verdict)| (mark(name, verdict), name.clone())).collect_tree()
+}
+
+/// Replaces the MAC address in the key of a forwarded flow with the forwarder's IP address. Returns
+/// `None` if the forwarder has left.
+fn with_forwarders_address(key: &[u8], network: &OverlayNetwork) -> Option<Vec<u8>> {
+    let (addresses, rest) = key.split_last_chunk::<12>()?;
+    // The MAC address is padded to eight bytes.
+    let (source, [mac @ .., _, _]) = addresses.split_last_chunk::<8>()?;
+
+    let port = network.ports.values().find(|port| port.mac.octets() == *mac)?;
+    let family = Family::of(address_of(source)?);
+    let destination = match forwarded::own_address(network, port, family)? {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    Some([source, &destination, rest].concat())
 }
 
 /// Decodes a recorded flow. The key holds two addresses, then the protocol, port and mark in four

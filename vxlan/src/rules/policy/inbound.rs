@@ -10,8 +10,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 use weft_model::CollectTree as _;
 
 use super::{
-    FAMILIES, LATER_FRAGMENT, PolicyRules, VerdictMaps, block_decisions, has_policies, look_up,
-    udp, verdict,
+    FAMILIES, LATER_FRAGMENT, PolicyRules, VerdictMaps, block_decisions, forwarded, has_policies,
+    look_up, udp, verdict,
 };
 use crate::{
     Connection, Decision, NetworkPolicy, OverlayNetwork, Port,
@@ -23,9 +23,13 @@ use crate::{
 /// Adds the bridge chains that track UDP flows and, if the network has policies, check new
 /// connections to local endpoints.
 pub(super) fn add(ruleset: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
+    if has_forwarders(network) {
+        forwarded::add_macs(ruleset, network, ports);
+    }
+
     let mut entry = Vec::new();
     if has_policies(network) {
-        add_check_chains(ruleset, &network.policy, ports);
+        add_check_chains(ruleset, network, ports);
         entry = select_new_connections(network);
     }
 
@@ -57,22 +61,49 @@ fn select_new_connections(network: &OverlayNetwork) -> Vec<String> {
         let family = usize::from(subnet.addr().is_ipv6());
         let delivered = to_local_endpoint(network, family);
         rules.push(format!("{ip} saddr {subnet} {delivered}jump {}", CHECK[family]));
+
+        if has_forwarders(network) {
+            let routed = forwarded::selection(family, LOCAL[family]);
+            rules.push(format!("{ip} saddr {subnet} {routed} jump {}", CHECK_FORWARDED[family]));
+        }
     }
     rules
 }
 
 /// Adds the chains to which [`select_new_connections`] leads, and their sets.
-fn add_check_chains(ruleset: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
+fn add_check_chains(ruleset: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
     // Between link-local addresses, pass only the ICMPv6 messages that are not pings.
     let link_local = rules(["icmpv6 type != echo-request return", "drop"]);
     ruleset.chains.push(Chain::new(BRIDGE_TABLE, "link-local", link_local));
 
-    ruleset.chains.extend((0..FAMILIES.len()).map(check));
-    verdict::add(ruleset, BRIDGE_TABLE, policy);
+    for (family, (ip, _)) in FAMILIES.into_iter().enumerate() {
+        let rules = check(family, &format!("{ip} daddr"), VERDICTS[family]);
+        ruleset.chains.push(Chain::new(BRIDGE_TABLE, CHECK[family], rules));
+    }
+
+    let policy = &network.policy;
+    let mut diversions = Vec::new();
+    if has_forwarders(network) {
+        for (family, name) in CHECK_FORWARDED.into_iter().enumerate() {
+            let rules = check(family, "ether daddr", forwarded::VERDICTS);
+            ruleset.chains.push(Chain::new(BRIDGE_TABLE, name, rules));
+        }
+        forwarded::add_verdicts(ruleset, network, ports);
+        if policy.record {
+            diversions = forwarded::add_recording(ruleset, LOCAL);
+        }
+    }
+
+    verdict::add(ruleset, BRIDGE_TABLE, policy, diversions);
     add_sets(ruleset, policy, ports);
 }
 
-/// Adds the `track-udp` chain, which records the UDP flows within each of the network's subnets.
+fn has_forwarders(network: &OverlayNetwork) -> bool {
+    !network.forwarders.is_empty()
+}
+
+/// Adds the `track-udp` chain, which records the UDP flows within each of the network's subnets, and
+/// those that a forwarder routes into them.
 fn add_udp_tracking(ruleset: &mut PolicyRules, network: &OverlayNetwork) {
     let is_checked = has_policies(network);
     let mut dispatch = Vec::new();
@@ -83,6 +114,14 @@ fn add_udp_tracking(ruleset: &mut PolicyRules, network: &OverlayNetwork) {
         let track = udp::track(family, &delivered, is_checked.then_some(GUARDED[family]));
         dispatch.push(format!("{ip} saddr {subnet} {ip} daddr {subnet} goto {}", track.name));
         ruleset.chains.push(track);
+
+        if has_forwarders(network) {
+            let (_, forwarders) = forwarded::MACS;
+            let track = udp::track_forwarded(family, is_checked);
+            let routed_in = format!("ether saddr @{forwarders} {ip} daddr {subnet}");
+            dispatch.push(format!("{routed_in} goto {}", track.name));
+            ruleset.chains.push(track);
+        }
     }
     ruleset.sets.extend(udp::sets(is_checked));
     ruleset.chains.push(Chain::new(BRIDGE_TABLE, "track-udp", dispatch));
@@ -104,8 +143,9 @@ fn to_local_endpoint(network: &OverlayNetwork, family: usize) -> String {
     condition
 }
 
-/// Builds the chain that drops a denied packet and returns for all others.
-fn check(family: usize) -> Chain {
+/// Builds the rules that drop a denied packet and return for all others. `destination` is the
+/// packet field by which `verdicts` identify the endpoint.
+fn check(family: usize, destination: &str, verdicts: VerdictMaps) -> Vec<String> {
     let (ip, _) = FAMILIES[family];
     // Later fragments and ICMP other than echo requests cannot open a connection.
     let harmless =
@@ -119,8 +159,8 @@ fn check(family: usize) -> Chain {
         format!("meta mark set {ip} saddr map @{}", GROUPS[family].1),
         format!("meta mark {} return", NetworkPolicy::GATEWAY),
     ]);
-    rules.extend(look_up(|group| format!("{group} . {ip} daddr"), VERDICTS[family]));
-    Chain::new(BRIDGE_TABLE, CHECK[family], rules)
+    rules.extend(look_up(|group| format!("{group} . {destination}"), verdicts));
+    rules
 }
 
 /// Declares and fills the sets and maps in which the inbound chains look up a connection.
@@ -166,6 +206,7 @@ fn add_sets(ruleset: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) 
 }
 
 const CHECK: [&str; 2] = ["check4", "check6"];
+const CHECK_FORWARDED: [&str; 2] = ["check-forwarded4", "check-forwarded6"];
 const ICMP: [&str; 2] = ["icmp", "icmpv6"];
 
 /// The addresses of all local endpoints.

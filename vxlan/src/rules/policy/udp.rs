@@ -53,6 +53,23 @@ pub(super) fn track(family: usize, delivered: &str, guarded: Option<SetId>) -> C
     Chain::new(BRIDGE_TABLE, ["track-udp4", "track-udp6"][family], rules)
 }
 
+/// Builds the chain that records a datagram which a forwarder has routed into the network, so that
+/// the replies pass although the policies deny connections to the forwarder.
+pub(super) fn track_forwarded(family: usize, has_policies: bool) -> Chain {
+    let (_, flows) = FLOWS[family];
+    let (_, answers) = ANSWERS[family];
+    let [same, reply] = keys(ADDRESSES[family]);
+
+    let mut rules = vec![
+        format!("{} return", LATER_FRAGMENT[family]),
+        format!("update @{flows} {{ {reply} }}"),
+    ];
+    if has_policies {
+        rules.push(format!("update @{answers} {{ {same} }}"));
+    }
+    Chain::new(BRIDGE_TABLE, ["track-forwarded4", "track-forwarded6"][family], rules)
+}
+
 /// Builds the matches for datagrams of established flows.
 pub(super) fn established(family: usize) -> [String; 2] {
     let (_, flows) = FLOWS[family];

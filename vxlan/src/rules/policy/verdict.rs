@@ -13,8 +13,24 @@ use crate::{
     sys::nft::{Chain, Declaration, Table},
 };
 
+/// The names of the sets of allowed flows and of all other flows, for each address family.
+pub(crate) type RecordedSets = [[&'static str; 2]; 2];
+
+/// The address that identifies the destination of a recorded flow.
+#[derive(Clone, Copy)]
+pub(super) enum Destination {
+    Ip,
+    Mac,
+}
+
 /// Adds the [`DECIDE`] chain to `table`. It drops denied packets and returns for all others.
-pub(super) fn add(ruleset: &mut PolicyRules, table: Table, policy: &NetworkPolicy) {
+/// `diversions` are the rules for the flows that another chain records.
+pub(super) fn add(
+    ruleset: &mut PolicyRules,
+    table: Table,
+    policy: &NetworkPolicy,
+    diversions: Vec<String>,
+) {
     let definition = format!("type mark\n\t\tflags dynamic\n\t\tsize {MAX_COUNTED_POLICIES}");
     ruleset.sets.push(Declaration::set((table, HITS), &definition));
 
@@ -23,7 +39,7 @@ pub(super) fn add(ruleset: &mut PolicyRules, table: Table, policy: &NetworkPolic
     if policy.record {
         // Recording has its own chain, so that a full set cannot affect the verdict.
         rules.push(format!("jump {RECORD}"));
-        add_recording(ruleset, table);
+        add_recording(ruleset, table, diversions);
     }
     rules.push(format!("meta mark & {DENIED:#x} != 0 drop"));
     ruleset.chains.push(Chain::new(table, DECIDE, rules));
@@ -44,25 +60,43 @@ fn learning(policy: &NetworkPolicy) -> impl Iterator<Item = String> {
     })
 }
 
-/// Adds the [`RECORD`] chain, which counts each flow in the set for its family and verdict. If that
-/// set is full, the packet is counted in [`UNRECORDED`].
-fn add_recording(ruleset: &mut PolicyRules, table: Table) {
+/// Adds the [`RECORD`] chain, which starts with `rules` and then counts the remaining flows.
+fn add_recording(ruleset: &mut PolicyRules, table: Table, mut rules: Vec<String>) {
+    rules.extend(counting_rules(ruleset, table, RECORDED, Destination::Ip));
+    ruleset.sets.push(recording_set(table, UNRECORDED, "mark"));
+    ruleset.chains.push(Chain::new(table, RECORD, rules));
+}
+
+/// Declares `sets`, and returns the rules that count each flow in the set for its family and
+/// verdict. If that set is full, they count the packet in [`UNRECORDED`].
+pub(super) fn counting_rules(
+    ruleset: &mut PolicyRules,
+    table: Table,
+    sets: RecordedSets,
+    destination: Destination,
+) -> Vec<String> {
     let mut rules = Vec::new();
-    for ((ip, address), [allowed, denied]) in FAMILIES.into_iter().zip(RECORDED) {
-        let key = format!("{address} . {address} . inet_proto . inet_service . mark");
+    for ((ip, address), [allowed, denied]) in FAMILIES.into_iter().zip(sets) {
+        let (header, destination_type) = match destination {
+            Destination::Ip => (ip, address),
+            Destination::Mac => ("ether", "ether_addr"),
+        };
+        let key = format!("{address} . {destination_type} . inet_proto . inet_service . mark");
         ruleset.sets.push(recording_set(table, allowed, &key));
         ruleset.sets.push(recording_set(table, denied, &key));
 
         // The verdict bits are zero for an allowed flow, and not zero for a denied or audited one.
-        rules.extend(recording_rules(&format!("meta mark & {VERDICT_BITS:#x} == 0"), ip, allowed));
-        rules.extend(recording_rules(&format!("meta mark & {VERDICT_BITS:#x} != 0"), ip, denied));
+        let ends = format!("{ip} saddr . {header} daddr");
+        for (comparison, set) in [("==", allowed), ("!=", denied)] {
+            let condition = format!("meta mark & {VERDICT_BITS:#x} {comparison} 0");
+            rules.extend(recording_rules(&condition, &ends, set));
+        }
     }
 
     // A successful update returns from the chain, so only the packets that found a set full get
     // here.
-    ruleset.sets.push(recording_set(table, UNRECORDED, "mark"));
     rules.push(format!("update @{UNRECORDED} {{ meta mark & {VERDICT_BITS:#x} counter }}"));
-    ruleset.chains.push(Chain::new(table, RECORD, rules));
+    rules
 }
 
 /// Declares a set that the rules fill, and whose elements expire after the retention time.
@@ -74,10 +108,11 @@ fn recording_set(table: Table, name: &'static str, key: &str) -> Declaration {
 }
 
 /// Builds the rules that count the packets that match `condition` in `set`, and then return. The
-/// key has the destination port for TCP and UDP, and zero in its place for all other protocols.
-fn recording_rules(condition: &str, ip: &str, set: &str) -> [String; 2] {
+/// key starts with `ends`. It has the destination port for TCP and UDP, and zero in its place for
+/// all other protocols.
+fn recording_rules(condition: &str, ends: &str, set: &str) -> [String; 2] {
     let update = |port: &str| {
-        let key = format!("{ip} saddr . {ip} daddr . meta l4proto . {port} . meta mark");
+        let key = format!("{ends} . meta l4proto . {port} . meta mark");
         format!("update @{set} {{ {key} counter }} return")
     };
     [
@@ -117,7 +152,7 @@ pub(crate) const TABLES: [(Table, bool); 2] = [(BRIDGE_TABLE, false), (INET, tru
 pub(crate) const HITS: &str = "hits";
 /// The sets of recorded flows for each address family. Allowed flows have their own, so that they
 /// cannot crowd out denied and audited ones.
-pub(crate) const RECORDED: [[&str; 2]; 2] =
+pub(crate) const RECORDED: RecordedSets =
     [["flows-allowed4", "flows-denied4"], ["flows-allowed6", "flows-denied6"]];
 /// The set that counts the packets that could not be recorded.
 pub(crate) const UNRECORDED: &str = "flows-lost";

@@ -129,6 +129,7 @@ fn custom_rules_disable_fast_path() {
         serve(11, pair.sandbox(11), 8080);
         pair.one.serve(&service(None, &[11]).balance(1)).await;
         let (inside, sender) = cached_flow(&pair.one, pair.sandbox(1));
+        crate::lab::add_user_table(&inside);
         for (change, reason) in [
             (
                 "add rule inet weft-user forward counter",

@@ -189,6 +189,8 @@ fn user_tables_are_left_alone() {
         let service = Service::new(80, 8080, &[2]);
         pair.serve(&service.balance(1)).await;
         let inside = pair.one.network_namespace();
+        assert!(!run(&inside, "nft list tables").contains("weft-user"));
+        crate::lab::add_user_table(&inside);
         run(&inside, "nft add rule inet weft-user forward ip daddr 10.9.9.9 drop");
         run(&inside, "nft add table inet mine; nft add chain inet mine input");
         let (repairs, changes) = (pair.one.status().repairs, pair.one.status().changes);

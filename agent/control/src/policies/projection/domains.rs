@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use weft_model::{
-    CollectTree as _, Endpoint, Family, Label, Match, Network, Policy, PolicyAction, PolicyPort,
-    PolicyPorts, is_admissible,
+    CollectTree as _, Egress, Endpoint, Family, Label, Match, Network, Policy, PolicyAction,
+    PolicyPort, PolicyPorts, is_admissible,
 };
 
-use super::{Ruling, Target, decide, ruling, test};
+use super::{Ruling, Target, decide, exposed_host::is_host, ruling, test};
 use crate::cluster::Cluster;
 
 /// The effect of one network's policies on an endpoint's queries for external names.
@@ -21,6 +21,8 @@ pub struct NameRules<'a> {
     pub resolving: Vec<(&'a Label, &'a Policy)>,
     /// Whether a domain policy may select the endpoint.
     pub has_domains: bool,
+    /// Whether an allow policy that [gives egress](gives_egress) certainly selects the endpoint.
+    pub has_egress: bool,
     /// Whether a policy denies or audits some of the endpoint's egress.
     pub is_restricted: bool,
     /// Whether a policy denies some of the endpoint's egress.
@@ -72,8 +74,21 @@ impl<'a> NameRules<'a> {
         rules
     }
 
-    /// Records an allow policy that certainly selects the endpoint, if the policy lists names.
+    /// Returns whether a container may resolve only the names that its policies list. `by_network`
+    /// holds its rules on each of its networks that is not internal.
+    ///
+    /// That is the case if all of them close its egress. The exception is a container that has
+    /// egress only by address, because weft cannot know which names lead to those addresses.
+    pub fn limit_names(by_network: &[Self]) -> bool {
+        let is_closed = by_network.iter().all(|rules| rules.closed_by.is_some());
+        let has_domains = by_network.iter().any(|rules| rules.has_domains);
+        let has_egress = by_network.iter().any(|rules| rules.has_egress);
+        !by_network.is_empty() && is_closed && (has_domains || !has_egress)
+    }
+
+    /// Records an allow policy that certainly selects the endpoint.
     fn add_allow(&mut self, name: &'a Label, policy: &'a Policy) {
+        self.has_egress |= gives_egress(policy);
         if policy.has_domains() {
             self.has_domains = true;
             self.admitting.push((name, policy));
@@ -88,13 +103,12 @@ impl<'a> NameRules<'a> {
         let mut policies = self.admitting.iter().chain(&self.resolving);
         policies.find(|(_, policy)| policy.resolves(name)).map(|(name, _)| *name)
     }
+}
 
-    /// Returns the policy that denies egress by default, and so blocks DNS queries for `name`.
-    /// Returns `None` if there is none, or if another policy allows the name.
-    fn closing(&self, name: &str) -> Option<&'a Label> {
-        let policy = self.closed_by?;
-        if self.allowing(name).is_some() { None } else { Some(policy) }
-    }
+/// Returns whether `policy` allows connections to some destination outside the network.
+pub fn gives_egress(policy: &Policy) -> bool {
+    policy.action == PolicyAction::Allow
+        && policy.egress().iter().any(|egress| !matches!(egress, Egress::Lookups(_)))
 }
 
 /// Returns whether the policy `deny` currently blocks every port in its ranges. An audit policy
@@ -165,22 +179,20 @@ pub fn refusing_name(
     from: &Endpoint,
     name: &str,
 ) -> Option<Label> {
-    let rules = NameRules::of(cluster, network, Some(from));
-    let policy = rules.closing(name)?;
-
-    // Refuse the name only if all of the container's networks with egress deny it, and at least one
-    // of them has a domain policy.
-    let mut has_domains = rules.has_domains;
-    for (other_network, sibling) in siblings(cluster, from).filter(|(network, _)| !network.internal)
-    {
-        let other_rules = NameRules::of(cluster, other_network, Some(sibling));
-        let is_open = other_rules.closing(name).is_none();
-        if is_open {
-            return None;
-        }
-        has_domains |= other_rules.has_domains;
+    // Egress policies do not apply to an exposed host.
+    if is_host(from) {
+        return None;
     }
-    has_domains.then(|| policy.clone())
+    let rules = NameRules::of(cluster, network, Some(from));
+    let policy = rules.closed_by?;
+
+    let mut by_network = vec![rules];
+    for (other, sibling) in siblings(cluster, from).filter(|(other, _)| !other.internal) {
+        by_network.push(NameRules::of(cluster, other, Some(sibling)));
+    }
+
+    let is_listed = by_network.iter().any(|rules| rules.allowing(name).is_some());
+    (NameRules::limit_names(&by_network) && !is_listed).then(|| policy.clone())
 }
 
 /// Returns the other endpoints of the container that has `endpoint`, each with its network. The

@@ -43,6 +43,9 @@ impl Scene {
                 None => Pending::All.mark(&mut own.labels),
             }
             own.labels.extend(floats.then(|| ("weft.floating".into(), FLOATING.into())));
+            if *role == Some(EXPOSED) {
+                own.sandbox = Sandbox::HOST_ID.into();
+            }
             own.service = (*role == Some("db")).then(|| db.name.clone());
             let node = if n < LOCAL { 1 } else { 2 };
             cluster = cluster.endpoint(node, &app, &name, &ip);
@@ -284,6 +287,46 @@ proptest! {
         }
     }
 
+    /// Node 1 is exposed as `c0`, and node 2 as `c3`. Each has one container.
+    #[test]
+    fn exposed_host_matches_reference_model(
+        roles in [any_role(), any_role()],
+        mut policies in prop::collection::vec(any_policy(), 0..7),
+        named_from in prop::option::of(any_role()),
+    ) {
+        // The model's selectors have only roles, so an allow for `c0` gets the role too.
+        let to_host = Selector { name: "c0".parse().ok(), ..selector(Some(EXPOSED)) };
+        let naming = named_from.map(|from| Policy::new(PolicyAction::Allow, selector(from), to_host));
+        policies.extend(naming.clone());
+        let sources = [Some(EXPOSED), roles[0], roles[1], Some(EXPOSED)];
+        let scene = Scene::new(&sources.map(|role| (role, false)), &policies);
+        let Scene { app, cluster, endpoints, .. } = &scene;
+        let compiled = scene.compile();
+
+        for (n, (from, role)) in endpoints.iter().zip(sources).enumerate().skip(1) {
+            // The connection must also pass as egress to the host's underlay address.
+            let mut egress = policies.clone();
+            egress.retain(|policy| n < LOCAL || !policy.is_to_host());
+            egress.extend(naming.iter().map(|allow| {
+                Policy::new(PolicyAction::Allow, allow.from.clone(), Egress::everywhere())
+            }));
+
+            // Skip the published port, which has further restrictions.
+            for port in probes().filter(|port| *port != Some(tcp(8080))) {
+                let mut verdicts = vec![expected(&policies, role, Ok(Some(EXPOSED)), port)];
+                if role != Some(EXPOSED) {
+                    verdicts.push(expected(&egress, role, Err(ip(HOST)), port));
+                }
+                let verdict = worst(verdicts.into_iter());
+
+                let ruling = decide(cluster, app, from, Target::Endpoint(&endpoints[0]), port);
+                prop_assert_eq!(ruling.map_or(Verdict::Allowed, |ruling| ruling.verdict), verdict);
+                let source = from.ips().next().unwrap();
+                prop_assert_eq!(inbound(&compiled, source, ip("10.1.0.10"), port), verdict);
+            }
+        }
+    }
+
     #[test]
     fn allow_policy_never_stops_a_connection(
         containers in prop::collection::vec((any_role(), any::<bool>()), 4),
@@ -420,7 +463,7 @@ fn domain_policy_is_granted_to_its_sources_and_never_reaches_a_host() {
 }
 
 #[test]
-fn names_are_refused_only_with_domains_and_a_complete_deny() {
+fn domains_limit_names_only_with_a_complete_deny() {
     let deny = |ranges| to_ranges(PolicyAction::Deny, ranges);
     let allow = |ranges| to_ranges(PolicyAction::Allow, ranges);
     let all = || deny("0.0.0.0/0");
@@ -428,7 +471,6 @@ fn names_are_refused_only_with_domains_and_a_complete_deny() {
         (Some("api"), vec![all()], true),
         (Some("api"), vec![deny("0.0.0.0/1"), deny("128.0.0.0/1"), allow("10.0.0.0/8")], true),
         (None, vec![all()], true),
-        (Some("web"), vec![all()], false),
         (Some("api"), vec![], false),
         (
             Some("api"),
@@ -449,6 +491,42 @@ fn names_are_refused_only_with_domains_and_a_complete_deny() {
         assert_eq!(refuses("example.org"), is_refused, "{role:?} {policies:?}");
         assert_eq!(refuses("api.example.com"), role.is_none(), "{role:?} {policies:?}");
     }
+}
+
+#[test]
+fn names_are_refused_without_any_egress() {
+    let allow = |target: PolicyTarget| Policy::new(PolicyAction::Allow, selector(None), target);
+    let lookups = |name: &str| Egress::Lookups(vec![name.parse().unwrap()]).into();
+    for (allowed, is_refused) in [
+        (allow(selector(None).into()), true),
+        (allow_domain("api"), true),
+        (allow(lookups("other.example")), true),
+        (allow(lookups("example.org")), false),
+        (allow(Egress::Host.into()), false),
+        (to_ranges(PolicyAction::Allow, "198.51.100.0/24"), false),
+    ] {
+        let policies = [to_ranges(PolicyAction::Deny, "0.0.0.0/0"), allowed];
+        let Scene { app, cluster, endpoints, .. } = Scene::new(&[(Some("db"), false)], &policies);
+
+        let refusing = refusing_name(&cluster, &app, &endpoints[0], "example.org");
+
+        assert_eq!(refusing.is_some(), is_refused, "{:?}", policies[1]);
+    }
+}
+
+#[test]
+fn isolation_drops_multicast_until_an_allow_between_containers() {
+    let drops = |isolated, policies: &[Policy]| {
+        let mut scene = Scene::new(&[(Some("db"), false)], policies);
+        scene.app.options.isolated = isolated;
+        scene.compile().drops_multicast
+    };
+
+    assert!(drops(true, &[]));
+    assert!(drops(true, &[allow_domain("api"), Policy::between_all(PolicyAction::Deny)]));
+    assert!(!drops(true, &[Policy::between_all(PolicyAction::Allow)]));
+    assert!(!drops(true, &[learning(Some("api"))]));
+    assert!(!drops(false, &[Policy::between_all(PolicyAction::Deny)]));
 }
 
 #[test]
@@ -496,6 +574,8 @@ fn host_reaches_local_containers_that_no_deny_might_select() {
     let overridden = [deny, Policy::between_all(PolicyAction::Allow)];
     assert_eq!(open(web, &[], |_| ()), [1, 10, 11]);
     assert_eq!(open(web, &[audit, egress], |_| ()), [1, 10, 11]);
+    let from_web = Policy::new(PolicyAction::Deny, selector(web), selector(None));
+    assert_eq!(open(web, &[from_web], |_| ()), [1, 10, 11]);
     assert_eq!(open(web, &overridden, |_| ()), [1, 11]);
     assert_eq!(open(None, &overridden, |_| ()), [1]);
     assert_eq!(open(web, &[], |it| it.app.options.isolated = true), [1]);
@@ -508,5 +588,7 @@ fn host_reaches_local_containers_that_no_deny_might_select() {
 
 /// The number of containers on node 1.
 const LOCAL: usize = 2;
+/// The role of an endpoint that belongs to its host, as after `weft expose`.
+const EXPOSED: &str = "exposed";
 const HOST: &str = "192.0.2.1";
 const FLOATING: &str = "10.1.0.200";

@@ -1,7 +1,10 @@
 //! Decides how to handle a container's queries for external names, by combining the rules of all
 //! its networks. Performs no I/O.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    net::{IpAddr, SocketAddr},
+    slice,
+};
 
 use weft_control::{
     Snapshot,
@@ -45,8 +48,8 @@ pub(super) struct Attachment {
     pub(super) admitting: Vec<(Label, Policy)>,
     /// Whether a connection to an address that is not admitted may be denied.
     pub(super) is_enforced: bool,
-    /// The deny policy that is reported as the cause of a refused query. Set only if this network
-    /// has domain policies for the container.
+    /// The deny policy that is reported as the cause of a refused query. Set only on the networks
+    /// that have domain policies for the container, if any has them.
     pub(super) refusing: Option<Label>,
 }
 
@@ -97,7 +100,7 @@ impl Client {
             Some(local) => Self::of(snapshot, local),
             None => {
                 let rules = NameRules::of(&snapshot.cluster, network, None);
-                let is_closed = rules.has_domains && rules.closed_by.is_some();
+                let is_closed = NameRules::limit_names(slice::from_ref(&rules));
                 let resolving = rules.resolving.iter().map(|(_, rule)| (*rule).clone()).collect();
                 Self { resolving, is_closed, is_pending: true, ..Self::default() }
             }
@@ -119,26 +122,24 @@ impl Client {
             ..Self::default()
         };
 
-        // Summarise the rules of the networks that have egress: whether any has domain policies for
-        // the container, whether any restricts it with a deny or audit policy, and whether any
-        // leaves its egress open.
-        let mut has_domains = false;
-        let mut is_restricted = false;
-        let mut has_open_network = false;
+        let mut sources = Vec::new();
+        let mut by_network = Vec::new();
         for &(endpoint, network) in endpoints.iter().filter(|(_, network)| !network.internal) {
             let Some(address) = endpoint.ips().next() else { continue };
-            let rules = NameRules::of(&snapshot.cluster, network, Some(endpoint));
-            has_domains |= rules.has_domains;
-            is_restricted |= rules.is_restricted;
-            has_open_network |= rules.closed_by.is_none();
+            sources.push(Source { endpoint: endpoint.id, network: network.id, address });
+            by_network.push(NameRules::of(&snapshot.cluster, network, Some(endpoint)));
+        }
+        client.is_closed = NameRules::limit_names(&by_network);
 
-            let source = Source { endpoint: endpoint.id, network: network.id, address };
-            client.attachments.push(Attachment::new(source, &rules));
+        let has_domains = by_network.iter().any(|rules| rules.has_domains);
+        for (source, rules) in sources.into_iter().zip(&by_network) {
+            // Report a refusal on the network where the operator lists the container's domains.
+            let refusing = rules.closed_by.filter(|_| rules.has_domains || !has_domains);
+            client.attachments.push(Attachment::new(source, rules, refusing));
             client.resolving.extend(rules.resolving.iter().map(|(_, rule)| (*rule).clone()));
         }
-        // Domain policies limit the names that resolve only if no network leaves egress open.
-        client.is_closed = has_domains && !has_open_network;
 
+        let is_restricted = by_network.iter().any(|rules| rules.is_restricted);
         if has_domains || is_restricted {
             let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
             let dns_label = if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL };
@@ -193,13 +194,13 @@ impl Client {
 }
 
 impl Attachment {
-    fn new(source: Source, rules: &NameRules<'_>) -> Self {
+    fn new(source: Source, rules: &NameRules<'_>, refusing: Option<&Label>) -> Self {
         let admitting = rules.admitting.iter().map(|&(name, rule)| (name.clone(), rule.clone()));
         Self {
             source,
             admitting: admitting.collect(),
             is_enforced: rules.is_enforced,
-            refusing: if rules.has_domains { rules.closed_by.cloned() } else { None },
+            refusing: refusing.cloned(),
         }
     }
 

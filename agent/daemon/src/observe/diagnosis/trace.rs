@@ -2,6 +2,7 @@
 //! and socket, and then attempts the connection.
 
 mod probe;
+mod forwarder;
 mod access;
 mod service;
 mod dual_stack;
@@ -204,7 +205,10 @@ impl<'a> Trace<'a> {
             .into_iter()
             .find(|attachment| attachment.network.pool_of(ip).is_some());
         let Some(Attachment { local, network }) = direct else {
-            return self.follow_unattached(ip, port).await;
+            if !self.follow_forwarder(ip, policy_port(port)).await {
+                self.follow_unattached(ip, port).await;
+            }
+            return;
         };
         self.local = local;
 

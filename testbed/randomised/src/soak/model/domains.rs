@@ -21,8 +21,9 @@ impl Model {
             whole.clone().all(|it| it.action == Action::Deny)
                 && whole.any(|it| !it.audit && it.ports.is_empty())
         };
+        let has_only_addresses = !has_domains && any(&|policy| policy.action == Action::Allow);
         (has_domains || any(&|it| it.action == Action::Deny)).then(|| {
-            !has_domains || any(&Policy::covers_domain) || !by_network.iter().all(is_closed)
+            has_only_addresses || any(&Policy::covers_domain) || !by_network.iter().all(is_closed)
         })
     }
 }

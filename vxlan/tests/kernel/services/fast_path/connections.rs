@@ -20,6 +20,7 @@ fn connections_outlive_the_fast_path() {
         };
         let mut connections = all(&site);
         let inside = site.hosts[&1].network_namespace();
+        crate::lab::add_user_table(&inside);
         run(&inside, "nft add rule inet weft-user forward counter");
         eventually("the programs are detached", async || {
             match run(&inside, "tc filter show block 6790") {

@@ -9,10 +9,11 @@ use weft_control::{
         refusing_name,
     },
 };
-use weft_flows::selector;
+use weft_flows::{removal_before, selector};
 use weft_host::container::labels::readable;
 use weft_model::{
-    Domain, Endpoint, Family, Network, Node, NodeId, PolicyPort, Publication, is_admissible,
+    Domain, Egress, Endpoint, Family, Network, Node, NodeId, PolicyPort, PolicyTarget, Publication,
+    is_admissible,
 };
 use weft_shell::command;
 use weft_vxlan::Verdict;
@@ -26,6 +27,8 @@ struct Destination {
     option: &'static str,
     /// The value of that option.
     selector: String,
+    /// The same value as a policy's target, if it is of a kind that a deny can have.
+    target: Option<PolicyTarget>,
     ruling: Option<Ruling>,
 }
 
@@ -38,7 +41,7 @@ impl Trace<'_> {
         to: Target<'_>,
         port: Option<PolicyPort>,
     ) -> bool {
-        let Destination { name, option, selector, ruling } =
+        let Destination { name, option, selector, target, ruling } =
             self.destination(network, from, to, port);
         let Some(Ruling { verdict, policy, is_certain }) = ruling else { return true };
 
@@ -59,6 +62,19 @@ impl Trace<'_> {
                 let remedy = if is_certain {
                     let allow = command!("weft policy allow {} --from {}", network.name, source);
                     let allow = allow.option(option, selector).option("port", port.map(port_text));
+                    let removal = target.and_then(|to| {
+                        removal_before(
+                            &self.snapshot.cluster,
+                            network,
+                            &source,
+                            to,
+                            port.as_slice(),
+                        )
+                    });
+                    let allow = match removal {
+                        Some(removal) => format!("{removal} && {allow}"),
+                        None => allow.to_string(),
+                    };
                     format!(
                         "run `weft policy ls` to review the policy, or add an exception with `{allow}`"
                     )
@@ -92,7 +108,14 @@ impl Trace<'_> {
             Target::Endpoint(target) => {
                 let selector = self.selector(target);
                 let ruling = decide(cluster, network, from, to, port);
-                return Destination { name: selector.clone(), option: "to", selector, ruling };
+                let target = selector.parse().ok().map(PolicyTarget::Containers);
+                return Destination {
+                    name: selector.clone(),
+                    option: "to",
+                    selector,
+                    target,
+                    ruling,
+                };
             }
             Target::Outside(ip) | Target::Host(ip) => ip,
         };
@@ -105,12 +128,20 @@ impl Trace<'_> {
         let name = match domain {
             Some(domain) if is_admissible(ip) && !host_addresses(cluster).contains(&ip) => {
                 let name = format!("{domain} ({ip})");
-                return Destination { name, option: "to-domain", selector: domain, ruling };
+                return Destination {
+                    name,
+                    option: "to-domain",
+                    selector: domain,
+                    target: None,
+                    ruling,
+                };
             }
             Some(domain) => format!("{domain} ({ip}, which no domain policy can admit)"),
             None => ip.to_string(),
         };
-        Destination { name, option: "to-cidr", selector: ip.to_string(), ruling }
+        let selector = ip.to_string();
+        let target = selector.parse().ok().map(|range| Egress::Ranges(vec![range]).into());
+        Destination { name, option: "to-cidr", selector, target, ruling }
     }
 
     /// Records a failed step if DNS has refused the traced name because of a policy. Returns
@@ -140,7 +171,7 @@ impl Trace<'_> {
             "policy",
             format!(
                 "DNS refuses {name} to {client}, because policy {policy} on network {network} denies \
-                 its egress and none of its domain policies has this name"
+                 its egress and no policy allows this name"
             ),
             format!("run `{}`", allow.option("port", port.map(port_text))),
         );

@@ -7,7 +7,7 @@ pub(crate) mod expose;
 pub(crate) mod manifest;
 pub(crate) mod policy;
 mod broken_flows;
-mod selectors;
+pub(crate) mod selectors;
 pub(crate) mod network;
 mod docker_note;
 mod network_rm;

@@ -3,6 +3,7 @@
 mod encryption;
 mod findings;
 mod idle_cluster;
+mod impacts;
 mod kernel_state;
 mod narrowing;
 mod new_connections;

@@ -1,10 +1,12 @@
-//! `weft node upgrade`. The decisions are in [`plan`], [`health`] and [`versions`], which do no
-//! I/O.
+//! `weft node upgrade`. The decisions are in [`plan`], [`differences`], [`health`] and
+//! [`versions`], which do no I/O.
 //!
 //! The command first inspects every host and verifies the new file there. Only then does it change
 //! the hosts. Its progress is stored on the hosts, so any member can continue an interrupted run.
 
 mod host;
+mod impacts;
+mod differences;
 mod release_file;
 mod plan;
 mod health;
@@ -110,6 +112,16 @@ impl Upgrade {
         let members = agent.members().await?;
         let (included, skipped) = self.select(&members, &nodes)?;
 
+        // Name the impacts before the hosts are inspected, if the version is known by then. An
+        // operator who upgrades by hand, without systemd or SSH, needs them too.
+        let taking_part: Vec<_> =
+            nodes.iter().filter(|node| !skipped.contains(&node.name)).collect();
+        let mut impacts = Vec::new();
+        if self.files.is_empty() {
+            let version = self.rollback.as_deref().unwrap_or(env!("CARGO_PKG_VERSION"));
+            impacts = impacts::announce(version, &versions, &taking_part, agent, out).await?;
+        }
+
         let _lock = Lock::acquire().context("cannot start the upgrade on this host")?;
         // Raise the limit on open files, because each host's connection stays open and uses two
         // file descriptors.
@@ -117,6 +129,9 @@ impl Upgrade {
         let mut hosts = self.inspect(included)?;
         if let Some(version) = read_version(&hosts, &files)? {
             versions.check_target(&version)?;
+            if !self.files.is_empty() {
+                impacts = impacts::announce(&version, &versions, &taking_part, agent, out).await?;
+            }
         }
         let version = self.stage(&mut hosts, &files, &previous, out)?;
 
@@ -135,8 +150,7 @@ impl Upgrade {
             "dry_run": self.dry_run,
             "nodes": results,
             "skipped": skipped,
-            // The previous release supports everything that this one can declare.
-            "impacts": [],
+            "impacts": impacts,
         });
         Ok(out.show(&result, |_| Ok(()))?)
     }

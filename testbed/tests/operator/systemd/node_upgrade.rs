@@ -99,6 +99,7 @@ impl Cluster {
         one.sh("weft node add admin@h2 root@h3
             echo StrictHostKeyChecking yes >.ssh/config
             weft network create app
+            weft network create apart --icc=false
             weft service create web --network app --port 80 --vip auto")?;
         for (machine, name) in machines.iter().zip(["idle", "a", "b"]) {
             succeeds(machine, "echo hello >/srv/index.html; weft network inspect app")?;
@@ -119,6 +120,7 @@ impl Cluster {
         let plan: Value = serde_json::from_str(&plan)?;
         let order: Vec<_> = (0..3).map(|index| &plan["nodes"][index]["name"]).collect();
         ensure!(order == ["h2", "h3", "h1"], "{plan}");
+        ensure!(plan["impacts"][0]["object"] == "network apart", "{plan}");
         two.sh("test ! -e /var/lib/weft/upgrade")?;
 
         one.sh("head -c 1000000 new/*.deb >cut.deb; head -c 1000000 new/*.rpm >cut.rpm")?;

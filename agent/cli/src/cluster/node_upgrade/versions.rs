@@ -56,6 +56,18 @@ impl<'a> Versions<'a> {
         Ok(())
     }
 
+    /// Returns whether `version` is the previous release, and a node runs a later one.
+    pub(super) fn is_rollback_to_previous(&self, version: &str) -> bool {
+        version.parse().is_ok_and(|target: Release| target == Release::PREVIOUS)
+            && self.0.iter().any(|(_, release)| *release > Release::PREVIOUS)
+    }
+
+    /// Returns whether a node runs the previous release, and `version` is a later one.
+    pub(super) fn is_upgrade_from_previous(&self, version: &str) -> bool {
+        version.parse().is_ok_and(|target: Release| target > Release::PREVIOUS)
+            && self.0.iter().any(|(_, release)| *release == Release::PREVIOUS)
+    }
+
     /// Lists the nodes whose release `is_selected`, or returns `None` if there are none.
     fn describe(&self, is_selected: impl Fn(Release) -> bool) -> Option<String> {
         let selected = self.0.iter().filter(|(_, release)| is_selected(*release));

@@ -39,8 +39,8 @@ pub use self::{
     listings::Standing,
     lost_changes::LostChange,
     services::{
-        Backend, BackendState, LabelFault, LabelFaultKind, Precedence, Readiness, ServiceView,
-        Tier, is_withdrawn,
+        Backend, BackendState, LabelFault, LabelFaultKind, LabelSetting, Precedence, Readiness,
+        ServiceView, Tier, is_withdrawn,
     },
 };
 use crate::{

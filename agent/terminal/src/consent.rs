@@ -1,15 +1,19 @@
 //! Confirms a side effect, such as closing a live port or losing a key. A user on a terminal is asked.
 //! A script cannot answer, so it is refused unless it passes `--force`.
 
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::{
+    collections::BTreeSet,
+    io::{self, BufRead, IsTerminal, Write},
+};
 
 use anyhow::ensure;
 use weft_api::{
     client::Client,
-    types::{Attach, ClosedPort, DryRun},
+    types::{Attach, ClosedPort, DryRun, DryRunOutcome, ReplacedLabels},
 };
 use weft_control::{
     apply::Change,
+    cluster::LabelSetting,
     projection::{host_ports, overlap, places},
     request::SERVICE_LABEL,
 };
@@ -42,13 +46,34 @@ pub async fn for_change(
     if force {
         return Ok(());
     }
+    let Some(outcome) = try_change(agent, change).await? else { return Ok(()) };
+    for_closing(force, &outcome.closed_ports, remedy)
+}
+
+/// Tries `change` in the agent's dry run. Returns `None` if the agent refuses the change, which the
+/// real request then reports.
+pub async fn try_change(agent: &Client, change: Change) -> anyhow::Result<Option<DryRunOutcome>> {
     let request = DryRun { changes: vec![change], flows: false };
     match agent.dry_run(&request).await {
-        Ok(outcome) => for_closing(force, &outcome.closed_ports, remedy),
-        // The change is invalid. Let the real request report that.
-        Err(error) if error.is_rejected() => Ok(()),
+        Ok(outcome) => Ok(outcome.refused.is_none().then_some(outcome)),
+        Err(error) if error.is_rejected() => Ok(None),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Describes the effects of a dry run on container labels, for a prompt. Returns `None` if there are
+/// none.
+pub fn side_effects(outcome: &DryRunOutcome) -> Option<String> {
+    let mut effects = Vec::from_iter(closing(&outcome.closed_ports));
+    for ReplacedLabels { network, service, settings } in &outcome.replaced_labels {
+        let labels = BTreeSet::from_iter(settings.iter().map(LabelSetting::label));
+        effects.push(format!(
+            "make service {} in network {network} ignore {} in its containers' labels",
+            service.as_service(),
+            output::join_with_and(labels)
+        ));
+    }
+    (!effects.is_empty()).then(|| effects.join(", and "))
 }
 
 /// Requires consent if the new endpoint would take a port on this host from another service, which
@@ -96,7 +121,7 @@ pub fn for_closing(force: bool, closed: &[ClosedPort], remedy: &str) -> anyhow::
 }
 
 /// Describes the closing of the ports in `closed`, for a prompt. Returns `None` if there are none.
-pub fn closing(closed: &[ClosedPort]) -> Option<String> {
+fn closing(closed: &[ClosedPort]) -> Option<String> {
     if closed.is_empty() {
         return None;
     }

@@ -13,8 +13,10 @@ if ! grep -q '[^[:space:]]' cloudflare.txt; then
   exit 1
 fi
 
-# This replaces the proxy's service labels with a declared service. It also resets the port's mapping
-# and options, so repeat any that you use, such as 443:8443 or --mode host. Add the same command for
+# This declares the service, which overrides the proxy's labels. If those have further settings, weft
+# prints a command that keeps them. Run that once, and then this script again.
+#
+# Repeat the port's mapping and options, such as 443:8443 or --mode host. Add the same command for
 # port 80 if you publish that too.
 # shellcheck disable=SC2046 # Each word is an argument.
 weft publish proxy 443 $(sed 's/^./--allow-from &/' cloudflare.txt)

@@ -30,7 +30,8 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     near[1].reaches("vaulth4", TIMEOUT)?;
 
     lab.host(2).weft("node rm h4")?.refused(1, &["not an issuer", "on h1"])?;
-    lab.host(1).weft("node rm h4")?.ok()?;
+    lab.host(1).weft("node rm h4")?.refused(1, &["2 containers on h4", "--force"])?;
+    lab.host(1).weft("node rm h4 --force")?.ok()?;
     let gone = |index: u8| {
         let host = lab.host(index);
         let nodes = host.weft("node ls")?.ok()?;
@@ -226,7 +227,7 @@ fn containers_survive_ca_rotation_and_state_loss() -> anyhow::Result<()> {
     let host = lab.host(2);
     host.stop_agent(Stop::Killed)?;
     host.sh("rm -rf /var/lib/weft/*")?;
-    lab.host(1).weft("node rm h2")?.ok()?;
+    eventually(TIMEOUT, "h2 is removed", || lab.host(1).weft("node rm h2")?.ok())?;
     let token = lab.host(1).weft("token create")?.ok()?;
     host.weft(&format!("join {token} --name h2 --advertise {}", host.address()))?.ok()?;
     host.start_agent()?;

@@ -222,7 +222,7 @@ fn renamed_node_keeps_containers_and_frees_old_name() -> anyhow::Result<()> {
     // `weft join` tells a host that is in a cluster to remove only its identity.
     let _container = attach(&lab, 3, "old")?;
     h3.stop_agent(Stop::Killed)?;
-    h1.weft("node rm h2")?.ok()?;
+    eventually(TIMEOUT, "h2 is removed", || h1.weft("node rm h2")?.ok())?;
     h3.sh("rm -r /var/lib/weft/identity")?;
     join("h3")?;
     has_members(h1, "db2=alive h1=alive h3=alive")?;

@@ -25,7 +25,7 @@ const AGE: i64 = 600;
 
 /// Prints what the agent has made of its state, without anything that depends on running containers.
 const DESCRIBE: &str = r#"
-weft export
+weft export | sed '/^owner = /,+1d'
 
 echo; echo '# Networks: ID, name and VNI'
 weft network ls | awk '$1 ~ /^[0-9a-f]+$/ { print $1, $2, $5 }'

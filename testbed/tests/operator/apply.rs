@@ -7,7 +7,8 @@ use weft_testbed::{Host, Lab, Ran, eventually};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
-const SHOP: &str = r#"[network.shop]
+const SHOP: &str = r#"owner = "default"
+[network.shop]
 encrypted = true
 ipv6 = true
 icc = false
@@ -63,22 +64,25 @@ fn export_applies_without_changes_and_prune_spares_other_objects() -> anyhow::Re
     }
     ensure!(revisions()? == before, "a service was rewritten");
 
-    let open = "[network.shop.service.web]\npublish = '8443:443'";
-    apply(h2, open, "--prune")?.ok()?;
-    let output = apply(h2, open, "--prune")?.ok()?;
+    let ownerless = "[network.shop.service.web]\npublish = '8443:443'";
+    let refusal = apply(h2, ownerless, "--prune")?.refused(1, &["no owner", "label-ports"])?;
+    let open = format!("{}\n{ownerless}", refusal.split('`').nth(1).unwrap_or_default());
+    apply(h2, &open, "")?.refused(1, &["action=allow", "--prune"])?;
+    apply(h2, &open, "--prune")?.ok()?;
+    let output = apply(h2, &open, "--prune")?.ok()?;
     ensure!(output.trim() == "no changes", "{output}");
-    apply(h2, "", "--prune")?.refused(1, &["the file is empty"])?;
+    apply(h2, "", "--prune")?.refused(1, &["the file has no owner"])?;
     apply(h2, "owner = 'default'", "--prune")?.ok()?;
     ensure!(export(h2)? == manual, "pruning left {}", export(h2)?);
 
-    let edited = "[network.manual]\npolicy = [{ action = 'deny', to = 'db' }]";
+    let edited = "owner = 'default'\n[network.manual]\npolicy = [{ action = 'deny', to = 'db' }]";
     let warnings = |options| anyhow::Ok(apply(h2, edited, options)?.stderr);
     let warned = warnings("--prune --dry-run")?;
     ensure!(warned.contains("service db on manual") && warned.contains("matches no"), "{warned}");
     ensure!(warnings("--prune")? == warned && export(h2)? == manual);
     apply(h2, edited, "--adopt --prune")?.ok()?;
     ensure!(!export(h2)?.contains("service.db"), "{}", export(h2)?);
-    apply(h2, "[network.manual]", "--prune")?.ok()?;
+    apply(h2, "owner = 'default'\n[network.manual]", "--prune")?.ok()?;
     ensure!(!export(h2)?.contains("policy"), "{}", export(h2)?);
     lab.finish();
     Ok(())
@@ -94,11 +98,11 @@ fn file_that_the_agent_refuses_changes_nothing() -> anyhow::Result<()> {
     let text = SHOP.replace("8080:80", "8081:80").replace("[8080, 80]", "81")
         + "[network.new.service.api]\npublish = '9000'";
     for options in ["--prune --dry-run", "--prune"] {
-        apply(host, &text, options)?.refused(1, &["nothing was changed", ".toml:17:", "9000"])?;
+        apply(host, &text, options)?.refused(1, &["nothing was changed", ".toml:18:", "9000"])?;
     }
 
     let edited_allow = SHOP.replace("[8080, 80]", "81");
-    apply(host, &edited_allow, "")?.refused(1, &["owner = ", "--prune --dry-run"])?;
+    apply(host, &edited_allow, "")?.refused(1, &["service old", "--prune --dry-run"])?;
     apply(host, &edited_allow, "--prune --dry-run")?.ok()?;
     let deny = |ranges: &str| host.weft(&format!("policy deny shop --to-cidr {ranges}"));
     deny("0.0.0.0/0")?.refused(1, &["add ::/0"])?;

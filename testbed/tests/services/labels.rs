@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use weft_testbed::{By, Container, Echo, Lab, Stop, api_call, eventually};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -86,14 +86,18 @@ fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
     }
     let preview = lab.host(2).weft(&format!("{declares} --dry-run"))?;
     ensure!(preview.code == 0 && preview.stderr.contains("would close port 8080"), "{preview}");
-    for command in [&format!("{declares} --force"), "service create web --network app -p 8080:7000"]
-    {
-        lab.host(2).weft(command)?.ok()?;
-        lab.host(2).weft("service rm web")?.ok()?;
+    lab.host(2).weft(&format!("{declares} --force"))?.ok()?;
+    lab.host(2).weft("service rm web db")?.ok()?;
+
+    // So does a command that would drop or freeze another label. Its remedy repeats the labels.
+    let keeps_port = apply("keeps-port.toml", "[network.app.service.web]\npublish = '8080:7000'")?;
+    for command in [keeps_port.as_str(), "service create web --network app -p 8080:7000"] {
+        lab.host(2).weft(command)?.refused(1, &["ignore weft.check in", "--force"])?;
     }
-    lab.host(2).weft("service rm db")?.ok()?;
-    let published = lab.host(2).weft("publish web 8082:7000")?;
-    ensure!(published.stderr.contains("published *:8082->7000/tcp"), "{published}");
+    let refusal = lab.host(2).weft("publish web 8082:7000")?.refused(1, &["weft.publish"])?;
+    lab.host(2).sh(refusal.split('`').nth(1).unwrap_or_default())?;
+    let published = lab.host(2).weft("publish web 8083:7000")?;
+    ensure!(published.stderr.contains("published *:8083->7000/tcp"), "{published}");
     ensure!(published.ok()?.trim() == "web on app");
     let declared = lab.host(2).weft("service inspect web")?.ok()?;
     ensure!(
@@ -117,10 +121,10 @@ fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
     heir.detach("next")?;
 
     let (two, _second) = backend(&lab, 2, "two", LABELS)?;
-    let (late, _third) = backend(&lab, 2, "late", "--label weft.publish=8080:7000")?;
-    finding(&lab, 2, "label-conflict", &["service late", "service web"])?;
+    let late = lab.host(2).container("late")?.attach("app", "--label weft.publish=8080:7000");
+    let refusal = late.err().context("another service claimed the port")?;
+    ensure!(format!("{refusal:#}").contains("already published by service web"), "{refusal:#}");
     leads_to(&lab, 2, &["one", "two"])?;
-    late.detach("app")?;
     drop(first);
     two.detach("app")?;
     readiness(&lab, 2, "?port=8080", 503, "no ready backend")?;
@@ -170,7 +174,8 @@ fn preference_selects_backends_and_fails_over() -> anyhow::Result<()> {
     readiness(&lab, 1, "", 200, "true")?;
     lab.host(1).sh("curl -fsS http://127.0.0.1:9480/v1/ready?port=9090")?;
 
-    lab.host(2).weft("service create web --network app -p 8080:7000 --prefer standby")?.ok()?;
+    let standby = "service create web --network app -p 8080:7000 --prefer standby --force";
+    lab.host(2).weft(standby)?.ok()?;
     leads_to(&lab, 2, &["one"])?;
     leads_to(&lab, 1, &["one"])?;
     ensure!(lab.host(2).weft("service inspect web")?.ok()?.matches("standby").count() == 2);
@@ -195,13 +200,14 @@ fn change_to_undeclared_service_names_a_working_command() -> anyhow::Result<()> 
     let _web =
         backend(&lab, 1, "one", &format!("{LABELS} --label com.docker.compose.project=shop"))?;
     let _db = backend(&lab, 1, "two", "--service db")?;
+    let _cache = backend(&lab, 1, "three", "--service cache --label weft.prefer=standby")?;
     leads_to(&lab, 1, &["one"])?;
 
     for command in ["service rm web.shop", "unpublish web.shop 7000 --network app"] {
         host.weft(command)?.refused(1, &["container labels"])?;
     }
 
-    for service in ["web.shop", "db"] {
+    for service in ["web.shop", "db", "cache"] {
         let update = format!("service update {service} --affinity 10m");
         let error = host.weft(&update)?.refused(1, &["`weft service create"])?;
 

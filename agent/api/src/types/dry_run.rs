@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_control::apply::Change;
+use weft_control::{apply::Change, cluster::LabelSetting};
 use weft_model::{Label, Network, Publication};
 
 use super::{FlowReport, PolicyFields, PolicyStatus};
@@ -24,6 +24,10 @@ pub struct DryRunOutcome {
     /// The first change that the agent would refuse. If present, the other fields are empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<RefusedChange>,
+    /// The first new deny that selects no container on a network that has some. The agent accepts
+    /// it, but `weft policy deny` needs `--force`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmatched: Option<RefusedChange>,
     /// All networks after the changes.
     pub networks: Vec<Network>,
     /// All policies after the changes, without packet counts.
@@ -40,6 +44,10 @@ pub struct DryRunOutcome {
     /// other containers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub closed_ports: Vec<ClosedPort>,
+    /// The services that the changes would declare without repeating or restricting all settings in
+    /// their containers' labels.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced_labels: Vec<ReplacedLabels>,
     /// The networks on which a new deny policy would close containers to their own host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub closed_to_hosts: Vec<ClosedToHosts>,
@@ -67,6 +75,15 @@ pub struct ClosedPort {
     pub network: Label,
     pub service: Label,
     pub publication: Publication,
+}
+
+/// A service whose declaration would override its containers' labels.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct ReplacedLabels {
+    pub network: Label,
+    pub service: Label,
+    /// The labels' settings that the change neither repeats nor restricts.
+    pub settings: Vec<LabelSetting>,
 }
 
 /// The start of the refusal of unlisted external names, for the containers of one selector.

@@ -6,18 +6,14 @@ use std::{
 use clap::{Args, Subcommand};
 use serde_json::json;
 use weft_api::types::{
-    AdmitNode, BlockNode, ConnectName, ConnectPeer, Finding, FindingId, IssuerStatus, MemberStatus,
-    NodeLiveness, NodeStatus, RenameNode,
+    AdmitNode, BlockNode, ConnectName, ConnectPeer, Finding, FindingId, MemberStatus, NodeLiveness,
+    NodeStatus, RenameNode,
 };
-use weft_control::cluster::lookup::Reference;
 use weft_host::{advertise::Advertise, peer_name::PeerName};
 use weft_model::{Label, NodeId};
-use weft_terminal::{
-    consent,
-    output::{self, Output},
-};
+use weft_terminal::output::Output;
 
-use super::{issuer, node_add, node_upgrade};
+use super::{node_add, node_rm, node_upgrade};
 use crate::Client;
 
 /// Same as `weft node ls`
@@ -146,8 +142,8 @@ enum Command {
         /// Node names or IDs, as shown by `weft node ls`
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Do not ask before removing a working host that has the only known copy of the CA key.
-        /// Without a terminal, the command refuses that unless you pass this option
+        /// Do not ask before removing a working host that has containers, or the only known copy
+        /// of the CA key. Without a terminal, the command refuses that unless you pass this option
         #[arg(long)]
         force: bool,
     },
@@ -182,7 +178,7 @@ impl Node {
             Command::Ls => Nodes {}.run(agent, out).await?,
             Command::Add(command) => command.run(agent, out).await?,
             Command::Upgrade(command) => command.run(agent, out).await?,
-            Command::Rm { nodes, force } => remove(&nodes, force, agent, out).await?,
+            Command::Rm { nodes, force } => node_rm::remove(&nodes, force, agent, out).await?,
             Command::Members => {
                 let members = agent.members().await?;
                 out.show_all(&members, ["NODE", "NAME", "STATE", "LISTED"], member_row)?;
@@ -217,83 +213,6 @@ impl Node {
         }
         Ok(())
     }
-}
-
-/// Removes `nodes` from the cluster. Warns afterwards if one was an issuer, or had the last copy of
-/// the CA key.
-async fn remove(
-    nodes: &[String],
-    force: bool,
-    agent: &Client,
-    out: &mut Output<'_>,
-) -> anyhow::Result<()> {
-    let before = agent.issuers().await?;
-    check_ca_key(nodes, &before, force, agent).await?;
-
-    let remove = async |node: &String| agent.remove_node(node).await;
-    let removed = out.remove_each(nodes, remove).await;
-
-    // Nodes may be gone now, so a failure to look for warnings must not fail the command.
-    let Ok(after) = agent.issuers().await else { return removed };
-    for former in &before {
-        if after.iter().any(|issuer| issuer.id == former.id) {
-            continue;
-        }
-        if !former.ca_key {
-            issuer::warn_of_undone_removals(&former.name);
-        } else if !after.iter().any(|issuer| issuer.ca_key) {
-            output::warn(format_args!(
-                "{} had the cluster CA key, which you need to add issuers and rotate the CA; keep \
-                 its identity/ca.key or a backup, and run `weft status` for the next step",
-                former.name
-            ));
-        }
-    }
-    removed
-}
-
-/// Asks for consent before removing every host that has the CA key. Asks only while one of them is
-/// alive, because the key can then still be copied.
-async fn check_ca_key(
-    nodes: &[String],
-    issuers: &[IssuerStatus],
-    force: bool,
-    agent: &Client,
-) -> anyhow::Result<()> {
-    let holders: Vec<_> = issuers.iter().filter(|issuer| issuer.ca_key).collect();
-    let is_being_removed = |issuer: &&IssuerStatus| {
-        nodes.iter().any(|text| Reference::new(text).matches(&issuer.name, issuer.id))
-    };
-    if holders.is_empty() || !holders.iter().all(is_being_removed) {
-        return Ok(());
-    }
-
-    // Do not ask if the agent will refuse the removal anyway. It accepts only if this node is an
-    // issuer. This node must also lack the CA key, or it would be among the nodes to remove, and a
-    // node cannot remove itself.
-    let cluster = agent.nodes().await?;
-    let may_remove = cluster.iter().any(|node| {
-        node.this && issuers.iter().any(|issuer| issuer.id == node.id && !issuer.ca_key)
-    });
-    if !may_remove {
-        return Ok(());
-    }
-
-    let live_holder = cluster
-        .iter()
-        .filter(|node| node.state == NodeLiveness::Alive)
-        .find(|node| holders.iter().any(|holder| holder.id == node.id));
-    let Some(NodeStatus { name, .. }) = live_holder else { return Ok(()) };
-
-    let effect = format!(
-        "remove {name}, the only host with the cluster CA key, which you need to add issuers \
-         and rotate the CA"
-    );
-    let remedy = format!(
-        "copy /var/lib/weft/identity/ca.key from {name} to this host and restart this agent, or run \
-         `weft backup > FILE` on {name} and repeat this command with --force"
-    );
-    consent::require(force, &effect, &remedy)
 }
 
 const HEADINGS: [&str; 9] =

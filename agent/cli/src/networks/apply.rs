@@ -42,14 +42,15 @@ pub(crate) struct Apply {
     #[arg(long)]
     dry_run: bool,
     /// Remove the objects that `weft apply` created for the same owner and that the file no longer
-    /// declares
+    /// declares. The file must have an owner
     #[arg(long)]
     prune: bool,
     /// Take over the services and policies that other commands created on the file's networks, so
-    /// that --prune also removes them
+    /// that --prune also removes them, and those of the owner "default" that the file declares
     #[arg(long)]
     adopt: bool,
-    /// Do not ask before closing a port that container labels publish.
+    /// Do not ask before closing a port that container labels publish, or overriding a service's
+    /// labels.
     /// Without a terminal, the command refuses that unless you pass this option
     #[arg(long)]
     force: bool,
@@ -232,7 +233,7 @@ impl Applier<'_> {
     /// step.
     ///
     /// Otherwise prints the warnings and returns `None`. Unless `dry_run` is set, it also asks
-    /// before closing ports. If the new policies would make DNS refuse names that containers are
+    /// before closing ports or overriding labels. If the new policies would make DNS refuse names that containers are
     /// using, it adds `--resolve` policies that keep those names working.
     async fn check(&mut self, plan: &Plan, dry_run: bool) -> anyhow::Result<Option<anyhow::Error>> {
         let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
@@ -262,13 +263,15 @@ impl Applier<'_> {
         }
 
         if dry_run {
-            if let Some(effect) = consent::closing(&outcome.closed_ports) {
+            if let Some(effect) = consent::side_effects(&outcome) {
                 output::warn(format_args!("applying the file would {effect}"));
             }
         } else {
-            let remedy = "correct publish or label-ports in the file, or repeat the command with \
-                          --force";
-            consent::for_closing(self.force, &outcome.closed_ports, remedy)?;
+            if let Some(effect) = consent::side_effects(&outcome) {
+                let remedy = "make the file's services and label-ports agree with the labels, or \
+                              repeat the command with --force";
+                consent::require(self.force, &effect, remedy)?;
+            }
             name_refusals::keep_names(self.agent, &outcome.name_refusals).await?;
         }
         name_refusals::warn(&outcome.name_refusals);
@@ -294,8 +297,7 @@ impl Applier<'_> {
 
     /// Prints the warnings that refer to lines of the file.
     async fn warn_of_file(&self, plan: &Plan, outcome: &DryRunOutcome) -> anyhow::Result<()> {
-        let services = self.agent.services(None).await?;
-        let mut warnings = manifest::warnings(self.run.manifest(), plan, outcome, &services);
+        let mut warnings = manifest::warnings(self.run.manifest(), plan, outcome);
         warnings.extend(self.selector_warnings().await?);
         list(self.file, warnings).lines().for_each(output::warn);
         Ok(())
@@ -325,7 +327,7 @@ impl Applier<'_> {
         while next < steps.len() {
             let request = manifest::next_request(&changes[next..]);
             let batch = &steps[next..next + request.len()];
-            match manifest::send(request, self.agent).await {
+            match manifest::send(&changes[next..], self.agent).await {
                 Ok(count) => {
                     for step in &batch[..count] {
                         self.run.sent(step.clone());
@@ -401,6 +403,16 @@ impl Export {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let current = manifest::fetch(agent, &[]).await?;
         let text = manifest::write(&current);
+        for existing in &current.0 {
+            for name in manifest::overridden_denies(existing) {
+                output::warn(format_args!(
+                    "policy {name} of network {} has no effect, because it lies wholly within an \
+                     allow, so the file has it only as a comment",
+                    existing.network.name
+                ));
+            }
+        }
+
         // Warn if the output does not parse, because the API accepts a few values that the file's
         // syntax cannot express.
         if let Err(problems) = manifest::read(&text) {

@@ -3,15 +3,20 @@
 use std::fmt::{Display, Write as _};
 
 use serde_json::Value;
-use weft_control::apply::{
-    Current, Existing, Keys, of_network, of_policy, of_service, of_settings,
+use weft_control::{
+    apply::{
+        Current, DEFAULT_OWNER, Existing, Keys, of_network, of_policy, of_service, of_settings,
+    },
+    policies::effect,
 };
+use weft_model::Label;
 use weft_terminal::escape;
 
-/// Returns a file that declares everything in `current`.
+/// Returns a file that declares everything in `current`. It has an owner, so that it can prune.
 pub(crate) fn write(current: &Current) -> String {
-    let mut text = String::new();
-    for Existing { network, settings, metrics, services, policies, .. } in &current.0 {
+    let mut text = format!("owner = \"{DEFAULT_OWNER}\"\n");
+    for existing in &current.0 {
+        let Existing { network, settings, metrics, services, policies, .. } = existing;
         let name = &network.name;
         // Each host creates its own predefined network, with its own subnet, so omit its definition.
         let is_predefined = name.as_str() == "bridge";
@@ -32,11 +37,40 @@ pub(crate) fn write(current: &Current) -> String {
             let heading = format!("[network.{name}.service.{quote}{key}{quote}]");
             table(heading, &of_service(service), &mut text);
         }
-        for (_, policy) in policies {
-            table(format_args!("[[network.{name}.policy]]"), &of_policy(policy), &mut text);
+
+        let overridden = overridden_denies(existing);
+        for (policy_name, policy) in policies {
+            let heading = format!("[[network.{name}.policy]]");
+            if overridden.contains(&policy_name) {
+                commented_deny(&heading, &of_policy(policy), &mut text);
+            } else {
+                table(heading, &of_policy(policy), &mut text);
+            }
         }
     }
     text
+}
+
+/// Returns the names of the denies that lie wholly within an allow. Earlier releases stored them,
+/// but a cluster that is restored from the file would refuse them.
+pub(crate) fn overridden_denies(existing: &Existing) -> Vec<&Label> {
+    let policies: Vec<_> = existing.policies.iter().map(|(_, fields)| fields.to_policy()).collect();
+    let named = existing.policies.iter().map(|(name, _)| name).zip(&policies);
+    named
+        .filter(|(_, policy)| effect::is_overridden(policy, &existing.network, &policies))
+        .map(|(name, _)| name)
+        .collect()
+}
+
+/// Appends the table of an overridden deny to `text`, as a comment.
+fn commented_deny(heading: &str, keys: &Keys, text: &mut String) {
+    let mut lines = String::new();
+    table(heading, keys, &mut lines);
+
+    text.push_str("\n# This deny has no effect, because it lies wholly within an allow.\n");
+    for line in lines.lines() {
+        let _ = writeln!(text, "# {line}");
+    }
 }
 
 /// Appends a table to `text`.

@@ -9,6 +9,8 @@ mod candidates;
 mod overridden_ports;
 pub(crate) mod choice;
 mod closed_ports;
+mod replaced_labels;
+mod taken_ports;
 mod declared_ports;
 mod label_definition;
 mod label_faults;
@@ -39,6 +41,7 @@ use weft_model::{
 pub use self::{
     backend_state::BackendState,
     label_faults::{LabelFault, LabelFaultKind},
+    replaced_labels::LabelSetting,
 };
 use self::{
     backend_state::{condition, state_if_reachable},

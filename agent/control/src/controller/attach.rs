@@ -28,6 +28,9 @@ use crate::{
     state::{EndpointState, LocalEndpoint},
 };
 
+/// The time that an attach waits for another service to release a port.
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Builds the `WaitReason` for an unknown network. The request waits briefly before it fails,
 /// because another host may just have created the network.
 pub(super) fn wait_for_network(name: &str) -> WaitReason {
@@ -141,6 +144,7 @@ impl Controller {
             must_pass_check: ServiceLabels::has_check(&request.labels),
         };
         self.check_endpoint_fits(&endpoint)?;
+        self.check_label_ports(&endpoint)?;
         self.protect_mac(&endpoint);
 
         if default_route {
@@ -159,6 +163,25 @@ impl Controller {
         endpoints.by_id.insert(id, local);
         endpoints.orphans.remove(&id);
         Ok(())
+    }
+
+    /// Refuses an endpoint whose label claims another service's port. The request first waits
+    /// briefly, because that service's last container may just have stopped on another host.
+    fn check_label_ports(&self, endpoint: &Endpoint) -> Result<(), WaitReason> {
+        let endpoints = &self.state().endpoints;
+        // An orphan's container is already running, and must not be cut off.
+        if endpoints.orphans.contains_key(&endpoint.id) {
+            return Ok(());
+        }
+
+        let attaching: Vec<&Endpoint> = endpoints
+            .by_id
+            .values()
+            .filter(|local| local.state == EndpointState::Attaching)
+            .map(|local| &local.endpoint)
+            .collect();
+        let checked = self.cache.cluster.check_label_ports(endpoint, &attaching);
+        checked.map_err(|reason| WaitReason::Waits { reason, timeout: PORT_RELEASE_TIMEOUT })
     }
 
     /// Returns whether an endpoint in `sandbox` has the default route and may keep it.

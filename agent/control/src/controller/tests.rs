@@ -9,6 +9,7 @@ mod encryption;
 mod hosts;
 mod incremental;
 mod label_checks;
+mod label_ports;
 mod previous_addresses;
 mod outdated_nodes;
 mod publication;

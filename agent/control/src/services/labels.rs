@@ -9,7 +9,7 @@ use super::{
 };
 use crate::syntax;
 
-const PUBLISH: &str = "weft.publish";
+pub const PUBLISH: &str = "weft.publish";
 pub const CHECK: &str = "weft.check";
 const INTERVAL: &str = "weft.check.interval";
 const TIMEOUT: &str = "weft.check.timeout";

@@ -9,7 +9,10 @@ mod services;
 mod traffic;
 mod why;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use ipnet::IpNet;
 use time::OffsetDateTime;
@@ -22,7 +25,7 @@ use weft_api::{
     },
 };
 use weft_control::{
-    Snapshot,
+    HOST_SANDBOX, Snapshot,
     cluster::{Cluster, Placed, lookup::network as find},
     projection,
     refusal::Refusal,
@@ -33,7 +36,9 @@ use weft_desired::{PROBE_NETWORK, PathFault};
 use weft_dns::Directory;
 use weft_gossip::{Gossip, Liveness, Member, quic::QuicCarrier};
 use weft_inspect::RESOLVER;
-use weft_model::{CollectTree as _, Condition, DnsName, Endpoint, EndpointId, Network, NodeId};
+use weft_model::{
+    AgentLiveness, CollectTree as _, Condition, DnsName, Endpoint, EndpointId, Network, NodeId,
+};
 use weft_tunnel::Tunnel;
 use weft_vxlan::{DataPlane, Parents};
 
@@ -86,9 +91,13 @@ impl Report {
         let loss = self.encryption.loss();
 
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut containers: BTreeMap<NodeId, BTreeSet<_>> = BTreeMap::new();
         for network in snapshot.cluster.networks() {
             for placed in snapshot.cluster.endpoints(network.id) {
                 *counts.entry(placed.node).or_default() += 1;
+                if placed.endpoint.sandbox != HOST_SANDBOX {
+                    containers.entry(placed.node).or_default().insert(&placed.endpoint.sandbox);
+                }
             }
         }
 
@@ -98,6 +107,8 @@ impl Report {
             let peer = connected.get(&member.id);
             nodes.push(NodeStatus {
                 endpoints: counts.get(&member.id).copied().unwrap_or(0),
+                containers: containers.get(&member.id).map_or(0, BTreeSet::len),
+                agent_stopped: snapshot.cluster.agent(member.id) == AgentLiveness::Stopped,
                 rtt_ms: peer.map(|peer| peer.rtt.as_secs_f64() * 1e3),
                 relayed: peer.is_some_and(|peer| peer.relayed),
                 vxlan: paths.get(&member.id).map(|path| path_status(path, faults.get(&member.id))),
@@ -381,6 +392,8 @@ fn node_status(member: &Member, me: NodeId) -> Option<NodeStatus> {
         version: node.version.clone(),
         underlay_mtu: node.underlay_mtu,
         endpoints: 0,
+        containers: 0,
+        agent_stopped: false,
         rtt_ms: None,
         relayed: false,
         sealing: node.sealing.clone(),

@@ -33,6 +33,9 @@ const CHANGES: [&str; 4] = [
     "network update app --label-ports 9000",
 ];
 
+/// Exports the declarations without the owner, which release 0.9.0 does not print.
+const EXPORT: &str = "weft export | sed '/^owner = /,+1d'";
+
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]
 fn rollback_widens_no_access() -> anyhow::Result<()> {
@@ -84,7 +87,7 @@ fn rollback_widens_no_access() -> anyhow::Result<()> {
         let command = command.replace("FIRST", &first.address().to_string());
         first.weft(&command.replace("SECOND", &second.address().to_string()))?.ok()?;
     }
-    let declared = first.weft("export")?.ok()?;
+    let declared = first.sh(EXPORT)?;
     for setting in ["docker", "9000", "traefik."] {
         ensure!(declared.contains(setting), "{setting} is missing from\n{declared}");
     }
@@ -111,7 +114,7 @@ fn rollback_widens_no_access() -> anyhow::Result<()> {
             // The export has the network's settings, which no connection here depends on.
             for host in lab.hosts() {
                 eventually(TIMEOUT, "the declarations are unchanged", || {
-                    let now = host.weft("export")?.ok()?;
+                    let now = host.sh(EXPORT)?;
                     ensure!(
                         now == declared,
                         "{} exports

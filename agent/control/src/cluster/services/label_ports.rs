@@ -1,7 +1,8 @@
 //! Awards the host ports that container labels claim.
 //!
 //! Host ports are shared by all networks. A declared service keeps its ports, and among labels the
-//! oldest container wins, so a new container cannot take a port that is in use.
+//! oldest container wins. An attach that would lose is refused, so claims compete only if hosts
+//! accept them concurrently, or if they take effect after the attach.
 //!
 //! Claims with the same service name, project and port in different networks belong to one
 //! application that is moving between those networks. They compete with other claims as one, and

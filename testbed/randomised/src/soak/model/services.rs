@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{Age, Backend, Container, Fact, Key, Model, NetworkId};
-use crate::soak::declarations::{LABEL_PORTS, Prefer, Protocol, Publication, Service};
+use crate::soak::{
+    declarations::{LABEL_PORTS, Prefer, Protocol, Publication, Service},
+    step::NewContainer,
+};
 
 /// Backends that share a preference: those of a declared service, or else those of one project.
 #[derive(Debug)]
@@ -171,6 +174,29 @@ impl Model {
             holders.extend(found.into_iter().map(|it| ((it.network, it.application()), it)));
         }
         holders.into_values().collect()
+    }
+
+    /// Returns whether weft may refuse to attach a container to `network`, because its label claims
+    /// the port of another service.
+    pub(in crate::soak) fn contests_port(&self, spec: &NewContainer, network: &str) -> bool {
+        let Some(port) = spec.labels.publish.as_ref().map(Publication::host_port) else {
+            return false;
+        };
+        let setting = Key::LabelPorts(network.to_owned());
+        if matches!(self.options(&setting)[..], [None]) && !self.writes.contains_key(&setting) {
+            return false;
+        }
+
+        let is_claimed = self.containers.values().map(|other| &other.spec).any(|other| {
+            other.labels.publish.as_ref().is_some_and(|claimed| claimed.host_port() == port)
+                && (other.service != spec.service || other.project != spec.project)
+        });
+        let mut doubted = self.doubts.values().flat_map(|doubt| doubt.options.iter().flatten());
+        let publishes = |fact: &Fact| match fact {
+            Fact::Service(service) => service.published.iter().any(|own| own.host_port() == port),
+            _ => false,
+        };
+        is_claimed || self.facts.values().any(publishes) || doubted.any(publishes)
     }
 
     pub(super) fn declared_claims(&self, port: (Protocol, u16)) -> Vec<Listener<'_>> {

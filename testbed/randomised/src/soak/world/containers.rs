@@ -74,6 +74,9 @@ impl World {
         if model.containers.values().any(|it| it.host == node.number && it.spec.port == spec.port) {
             spec.port = None;
         }
+        if model.contests_port(&spec, network) {
+            spec.labels.publish = None;
+        }
         let uid = format!("{}-{}", spec.name, self.step());
         Ok(Container {
             uid,
@@ -171,6 +174,7 @@ impl World {
         let node = self.node(container.host, &[Power::Up])?;
         let model = self.model().clone();
         let new = model.network(network).ok_or(Failure::Skipped)?;
+        need(!model.contests_port(&container.spec, network))?;
         // A container cannot have two routes to one subnet.
         let own = model.networks_of(container);
         let mut own = own.iter().filter_map(|id| model.network(id));

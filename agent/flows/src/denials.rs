@@ -17,6 +17,7 @@ use weft_api::types::{FindingId, FlowVerdict, Note};
 use weft_control::{
     Snapshot,
     cluster::Cluster,
+    policies::effect::matches_nothing,
     projection::{NameRules, Target, host_addresses},
 };
 use weft_findings::{Found, Subject, found};
@@ -230,6 +231,21 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
+    fn exception<'a>(
+        &'a self,
+        source: &'a str,
+        to: Allowed<'a>,
+        ports: &'a [PolicyPort],
+    ) -> Exception<'a> {
+        Exception { cluster: self.cluster, network: self.network, source, to, ports }
+    }
+
+    /// Returns whether no running container matches the selector `text`, as between the runs of a
+    /// job. A deny for it then needs `--force`.
+    fn is_absent(&self, text: &str) -> bool {
+        text.parse().is_ok_and(|selector| matches_nothing(self.cluster, self.network, &selector))
+    }
+
     /// Returns the finding for a service that keeps trying to reach another.
     fn between(
         &self,
@@ -250,13 +266,14 @@ impl Judge<'_> {
 
         let network = &self.network.name;
         let to = Allowed::Containers(destination);
-        let allow = Exception { network, source, to, ports: &ports }.command();
+        let allow = self.exception(source, to, &ports).command();
 
         let from = exact(source);
         let to = exact(destination);
         let ports = port_list(&ports);
         let deny =
-            command!("weft policy deny {} --from {} --to {} --port {}", network, from, to, ports);
+            command!("weft policy deny {} --from {} --to {} --port {}", network, from, to, ports)
+                .flag("force", self.is_absent(&from) || self.is_absent(&to));
 
         Some(found(
             FindingId::PolicyDenied,
@@ -304,14 +321,15 @@ impl Judge<'_> {
         let network = &self.network.name;
         let from = exact(source);
         let to = Allowed::Address(ip);
-        let allow = Exception { network, source, to, ports: &denied_ports }.command();
+        let allow = self.exception(source, to, &denied_ports).command();
         let deny = command!(
             "weft policy deny {} --from {} --to-cidr {} --port {}",
             network,
             from,
             ip,
             ports
-        );
+        )
+        .flag("force", self.is_absent(&from));
 
         // A domain policy allows neither special-purpose addresses, which `is_admissible` rejects,
         // nor the addresses of hosts. So if `ip` passes that test, it belongs to a host.

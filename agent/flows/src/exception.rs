@@ -2,14 +2,19 @@
 
 use std::net::IpAddr;
 
-use weft_model::{Label, NO_PROJECT, PolicyPort, Selector, is_admissible, project_labels};
+use weft_control::{cluster::Cluster, policies::effect};
+use weft_model::{
+    Egress, NO_PROJECT, Network, Policy, PolicyAction, PolicyPort, PolicyPorts, PolicyTarget,
+    Selector, is_admissible, project_labels,
+};
 use weft_shell::{ShellCommand, command};
 
 use crate::DNS_PORT;
 
 /// An allow policy for one source and destination.
 pub(crate) struct Exception<'a> {
-    pub(crate) network: &'a Label,
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) network: &'a Network,
     /// The selector of the source containers.
     pub(crate) source: &'a str,
     pub(crate) to: Allowed<'a>,
@@ -28,8 +33,29 @@ pub(crate) enum Allowed<'a> {
 }
 
 impl Exception<'_> {
-    pub(crate) fn command(&self) -> ShellCommand {
-        let network = self.network;
+    /// Returns the command line, which first removes any deny that the allow would cancel.
+    pub(crate) fn command(&self) -> String {
+        let allow = self.allow_command();
+        let removal = self.target().and_then(|to| {
+            removal_before(self.cluster, self.network, &exact(self.source), to, self.ports)
+        });
+        match removal {
+            Some(removal) => format!("{removal} && {allow}"),
+            None => allow.to_string(),
+        }
+    }
+
+    /// Returns the destination, if it is of a kind that a deny can have.
+    fn target(&self) -> Option<PolicyTarget> {
+        match self.to {
+            Allowed::Containers(to) => Some(exact(to).parse::<Selector>().ok()?.into()),
+            Allowed::Address(ip) => Some(Egress::Ranges(vec![ip.to_string().parse().ok()?]).into()),
+            Allowed::Domain(_) | Allowed::Host => None,
+        }
+    }
+
+    fn allow_command(&self) -> ShellCommand {
+        let network = &self.network.name;
         let from = exact(self.source);
         let allow = match self.to {
             Allowed::Containers(to) => {
@@ -64,6 +90,20 @@ impl Exception<'_> {
         let reach = if self.ports.is_empty() { ", which opens all ports" } else { "" };
         format!("{condition}, run `{}`{reach}", self.command())
     }
+}
+
+/// Returns the command that removes the denies which an allow from the selector `from` would cancel.
+/// The agent refuses the allow until then.
+pub fn removal_before(
+    cluster: &Cluster,
+    network: &Network,
+    from: &str,
+    to: PolicyTarget,
+    ports: &[PolicyPort],
+) -> Option<ShellCommand> {
+    let mut allow = Policy::new(PolicyAction::Allow, from.parse().ok()?, to);
+    allow.ports = PolicyPorts::new(ports.to_vec(), []);
+    effect::removal_before(cluster, network, &allow)
 }
 
 /// Returns the text of a selector for use in a suggested command.

@@ -33,6 +33,7 @@ use weft_desired::Flows;
 use weft_model::{Label, Network};
 
 pub use self::{
+    exception::removal_before,
     excerpt::excerpt,
     suggest::{Hints, audits, named, related},
     used_names::name_refusals,

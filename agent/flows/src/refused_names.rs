@@ -60,7 +60,10 @@ pub fn findings(
         }
     }
 
-    by_source.into_iter().map(|(source, refused)| finding(network, &source, refused)).collect()
+    by_source
+        .into_iter()
+        .map(|(source, refused)| finding(cluster, network, &source, refused))
+        .collect()
 }
 
 /// Returns whether a policy says that `from` is meant to be refused `name`, so that the refusal
@@ -97,9 +100,8 @@ fn domain_ports(cluster: &Cluster, from: &Endpoint) -> impl Iterator<Item = Poli
         .flat_map(|range| range.ports())
 }
 
-fn finding(network: &Network, source: &str, refused: Refused) -> Found {
+fn finding(cluster: &Cluster, network: &Network, source: &str, refused: Refused) -> Found {
     let from = exact(source);
-    let network = &network.name;
     let names: Vec<_> = refused.names.into_iter().collect();
 
     // The alternative remedy opens ports to all addresses. If the service uses several ports, offer
@@ -108,8 +110,9 @@ fn finding(network: &Network, source: &str, refused: Refused) -> Found {
     if ports.len() > 1 {
         ports.retain(|used| matches!(used.port.get(), 80 | 443));
     }
-    let alternative = open_egress::offer(network, &from, &ports);
+    let alternative = open_egress::offer(cluster, network, &from, &ports);
 
+    let network = &network.name;
     found(
         FindingId::NameRefused,
         Subject::in_network(format!("names of {source}"), network),

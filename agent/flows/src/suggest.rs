@@ -7,6 +7,7 @@
 
 #[cfg(test)]
 mod tests;
+mod refused;
 mod learnings;
 mod mail;
 mod roles;
@@ -58,13 +59,15 @@ pub(crate) fn suggest(
         flows: narrowing::flows(cluster, report),
     };
 
+    let networks = requested.iter().copied().chain(related(cluster, requested));
+    let mut sections: Vec<_> = networks.map(|network| (network, inputs.section(network))).collect();
+    refused::comment_out(cluster, &mut sections);
+
     // Return the first network's suggestion, with those for the other networks nested in it.
-    let others = requested[1..].iter().copied().chain(related(cluster, requested));
-    let other_networks = others
-        .map(|network| inputs.section(network))
-        .filter(|section| !section.policies.is_empty())
-        .collect();
-    Suggestion { other_networks, ..inputs.section(requested[0]) }
+    let (_, first) = sections.remove(0);
+    let others = sections.into_iter().map(|(_, section)| section);
+    let other_networks = others.filter(|section| !section.policies.is_empty()).collect();
+    Suggestion { other_networks, ..first }
 }
 
 /// The inputs that all sections of a suggestion share.
@@ -119,25 +122,7 @@ impl Inputs<'_> {
             // members of each named cluster reach each other's external destinations.
             roles::share_egress(&site, &mut section, &hints.named, &self.flows);
         }
-        self.comment_out_bypassed_denies(network, &mut section);
         section
-    }
-
-    /// Turns the new egress denies whose containers use Docker's gateway into proposals, because
-    /// the agent would refuse them, and with them the whole file.
-    fn comment_out_bypassed_denies(&self, network: &Network, section: &mut Suggestion) {
-        let bypassed = section.policies.extract_if(.., |suggested| {
-            suggested.existing.is_none()
-                && self.cluster.is_bypassed_by_docker(&suggested.policy, network)
-        });
-
-        for mut deny in bypassed {
-            deny.notes.push(format!(
-                "This has no effect with Docker's gateway. First {}, then observe the egress.",
-                self.cluster.gateway_switch(network)
-            ));
-            section.proposed.push(deny);
-        }
     }
 
     /// Extends `section` for traffic that the application needs but that was not observed: that of

@@ -91,11 +91,11 @@ fn judge_flow(cluster: &Cluster, containers: &Containers<'_>, flow: &mut Flow) {
         flow.current_verdict = Some(verdict);
         flow.current_policy = policy;
     }
-    flow.remedy = remedy(cluster, flow, to);
+    flow.remedy = remedy(cluster, network, flow, to);
 }
 
 /// Returns the advice on how to allow `flow`, unless the current policies allow it already.
-fn remedy(cluster: &Cluster, flow: &Flow, to: Target<'_>) -> Option<String> {
+fn remedy(cluster: &Cluster, network: &Network, flow: &Flow, to: Target<'_>) -> Option<String> {
     if flow.verdict_now() == FlowVerdict::Allowed {
         return None;
     }
@@ -112,7 +112,7 @@ fn remedy(cluster: &Cluster, flow: &Flow, to: Target<'_>) -> Option<String> {
     };
     let source = flow.source_selector.as_ref()?;
     let port = policy_port(&flow.protocol, flow.port);
-    Some(Exception { network: &flow.network, source, to, ports: port.as_slice() }.advice())
+    Some(Exception { cluster, network, source, to, ports: port.as_slice() }.advice())
 }
 
 /// Sets the source's selector, and whether DNS would allow or refuse the name now.
@@ -127,7 +127,7 @@ fn judge_queries(cluster: &Cluster, containers: &Containers<'_>, queries: &mut Q
         queries.current_policy = Some(policy);
         queries.remedy = queries.source_selector.as_ref().map(|source| {
             let to = Allowed::Domain(&queries.domain);
-            Exception { network: &network.name, source, to, ports: &[] }.advice()
+            Exception { cluster, network, source, to, ports: &[] }.advice()
         });
     } else {
         queries.remedy = None;

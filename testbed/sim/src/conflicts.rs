@@ -334,11 +334,12 @@ fn publication(port: u16, range: Option<&str>) -> Publication {
 }
 
 fn add_policy(action: PolicyAction) -> Request {
-    Request::AddPolicy {
-        network: NETWORK.into(),
-        policy: weft_control::request::PolicyFields::new(action),
-        owner: None,
+    let mut policy = weft_control::request::PolicyFields::new(action);
+    // An allow for all containers would cancel the deny, and be refused.
+    if action == PolicyAction::Allow {
+        policy.to.name = Some(web());
     }
+    Request::AddPolicy { network: NETWORK.into(), policy, owner: None }
 }
 
 fn label_ports(first: u16) -> String {

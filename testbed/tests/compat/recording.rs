@@ -32,7 +32,7 @@ pub(crate) fn record(release: &str) -> anyhow::Result<()> {
     for command in RARE_RECORDS {
         host.weft(command)?.ok()?;
     }
-    host.sh("weft policy rm app $(weft policy deny app --to gone --format json | grep -om1 'deny-[0-9a-f]*')")?;
+    host.sh("weft policy rm app $(weft policy deny app --to gone --force --format json | grep -om1 'deny-[0-9a-f]*')")?;
     let _overridden = override_label_port(host)?;
     let _kept = keep_transient_network(host)?;
     let _checked = attach_checked_site(host)?;

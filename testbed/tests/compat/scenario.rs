@@ -14,9 +14,9 @@ const SETUP: &[&str] = &[
     "network create lan -d bridge --icc=false --internal",
     "service create web --network app --port 80 --check tcp:80 --affinity 1m -p 8080:80 \
      --label a=b --reset-after 9s",
-    "policy deny app --to db",
+    "policy deny app --to db --force",
     "policy allow app --from web --to db --port 5432",
-    "policy deny app --from db --to-cidr 192.0.2.0/24 --port 443",
+    "policy deny app --from db --to-cidr 192.0.2.0/24 --port 443 --force",
     "policy deny app --to web --audit",
     "network update app --label-ports 9000-9009 --docker-api traefik.",
     "service create pair --network app --port 80 --prefer standby \
@@ -74,7 +74,7 @@ impl Scenario {
         for command in SETUP {
             ensure!(run(host, command)? == 0, "`weft {command}` failed");
         }
-        lab.host(2).weft("policy deny secret --from web2 --to db")?.ok()?;
+        lab.host(2).weft("policy deny secret --from web2 --to db --force")?.ok()?;
         create_docker_network(host)?;
 
         local.reaches("web2.secret", TIMEOUT)?;

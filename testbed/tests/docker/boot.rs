@@ -15,7 +15,7 @@ fn containers_have_their_identity_without_the_api() -> anyhow::Result<()> {
     host.weft("network create app --docker")?.ok()?;
     let db = lab.host(2).container("db")?;
     eventually(TIMEOUT, "h2 has the network", || db.attach("app", ""))?;
-    host.weft("policy deny app --from role=guest --to db")?.ok()?;
+    host.weft("policy deny app --from role=guest --to db --force")?.ok()?;
     let start = |name: &str, options: &str| {
         docker.container(name, &format!("--network app --restart always {options}"))
     };

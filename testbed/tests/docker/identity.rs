@@ -106,7 +106,7 @@ fn policy_applies_to_the_first_packet() -> anyhow::Result<()> {
     let count: usize = std::env::var("WEFT_TEST_CONTAINERS").map_or(Ok(4), |text| text.parse())?;
     let (lab, docker) = cluster("-o weft.gateway=true")?;
     let servers = [Server::start(&lab, 1)?, Server::start(&lab, 2)?];
-    lab.host(1).weft("policy deny app --from role=guest --to role=server")?.ok()?;
+    lab.host(1).weft("policy deny app --from role=guest --to role=server --force")?.ok()?;
     lab.hosts().iter().try_for_each(|host| wait_for_policies(host, 1))?;
     let run = |name: &str, role: &str, script: &str| {
         let options = ["--name", name, "--label", &format!("role={role}"), "--network", "app"];
@@ -158,8 +158,8 @@ fn policy_applies_to_the_first_packet() -> anyhow::Result<()> {
 fn unknown_identity_is_denied_until_docker_responds() -> anyhow::Result<()> {
     let (lab, docker) = cluster("-o weft.gateway=true")?;
     let (host, server) = (lab.host(2), Server::start(&lab, 1)?);
-    host.weft("policy deny app --from role=guest")?.ok()?;
-    host.weft("policy deny app --to role=db")?.ok()?;
+    host.weft("policy deny app --from role=guest --force")?.ok()?;
+    host.weft("policy deny app --to role=db --force")?.ok()?;
     wait_for_policies(lab.host(1), 2)?;
     host.stop_agent(Stop::Killed)?;
     host.configure("docker_socket = \"/run/docker-link.sock\"")?;
@@ -211,18 +211,22 @@ fn other_egress_paths_are_reported() -> anyhow::Result<()> {
     ensure!(refused.code != 0 && refused.stderr.contains("--internal"), "{refused}");
     host.weft("docker network create plain")?.ok()?;
     host.weft("network create side")?.ok()?;
-    let deny = |network: &str| {
-        host.weft(&format!("policy deny {network} --from role=job --to-cidr 192.0.2.0/24"))?.ok()
+    let deny = |options: &str| {
+        host.weft(&format!("policy deny {options} --from role=job --to-cidr 192.0.2.0/24"))
     };
     docker.container("closed", "--network app --label role=job")?;
     docker.container("other", "--network plain")?;
-    // The agent accepts a policy that selects no container yet.
-    deny("plain")?;
+    deny("plain")?.refused(1, &["matches no container", "--force"])?;
+    deny("plain --force")?.ok()?;
     docker.container("bridged", "--network plain --label role=job")?;
+
     let both = host.container("both")?;
     both.attach("app", "--label role=job")?;
     both.attach("side", "--label role=job")?;
-    deny("app")?;
+    let error = deny("side")?.refused(1, &["container both", "restrict app first"])?;
+    host.sh(error.split('`').nth(1).context("the error has no command")?)?;
+    deny("side --dry-run")?.ok()?;
+    deny("app")?.ok()?;
     eventually(TIMEOUT, "both bypasses are reported", || {
         host.finding(
             "egress-bypass",
@@ -243,7 +247,7 @@ fn other_egress_paths_are_reported() -> anyhow::Result<()> {
     ensure!(suggested.contains("# to-cidr = [\"0.0.0.0/0\""), "{suggested}");
     host.sh("weft policy suggest plain | weft apply -f - --dry-run")?;
 
-    deny("side")?;
+    deny("side")?.ok()?;
     host.weft(switch)?.ok()?;
     docker.run("restart -t 0 bridged other")?;
     docker.reaches("other", &outside)?;
@@ -253,6 +257,20 @@ fn other_egress_paths_are_reported() -> anyhow::Result<()> {
         Ok(())
     })?;
     wait_for_no_finding(host, "egress-bypass")?;
+
+    // Docker gives the default route to the network whose name sorts first.
+    docker.run("network create a-bridge")?;
+    docker.container("mixed", "--network a-bridge")?;
+    docker.run("network connect app mixed")?;
+    let deny_mixed = format!("policy deny app --from mixed --to-cidr {outside}");
+    eventually(TIMEOUT, "the bridge is known", || {
+        host.weft(&format!("{deny_mixed} --dry-run"))?.refused(1, &["Docker network a-bridge"])
+    })?;
+    docker.run("network disconnect a-bridge mixed")?;
+    eventually(TIMEOUT, "the deny is accepted", || host.weft(&deny_mixed)?.ok())?;
+    eventually(TIMEOUT, "the deny holds for mixed", || {
+        docker.ping("mixed", &outside).err().context("the ping succeeds")
+    })?;
 
     // The interface of an internal network is no bypass, nor does it become one when it goes.
     host.weft("network create inner --internal")?.ok()?;
@@ -281,7 +299,7 @@ fn labels_of_a_shared_namespace_fail_closed() -> anyhow::Result<()> {
             Ok(())
         })
     };
-    lab.host(1).weft("policy deny app --from role=guest --to role=server")?.ok()?;
+    lab.host(1).weft("policy deny app --from role=guest --to role=server --force")?.ok()?;
     docker.container("vpn", "--network app --network-alias *.vpn")?;
     reaches(true)?;
     docker.container("app", "--network container:vpn --label role=guest --label traefik.a=b")?;

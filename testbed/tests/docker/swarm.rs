@@ -136,7 +136,8 @@ fn services_resolve_to_all_tasks(lab: &Lab, dockers: &[Docker]) -> anyhow::Resul
     let listed = host.sh("weft network ls | grep -o 'swarm-[a-z0-9]*'")?;
     host.weft(&format!("network update {listed} --docker"))?.refused(1, &["weft.gateway=true"])?;
     let deny = format!("policy deny {listed} --to-cidr 0.0.0.0/0");
-    let error = host.weft(&deny)?.refused(1, &["no effect", "remove the Swarm network"])?;
+    let error =
+        host.weft(&deny)?.refused(1, &["would bypass the deny", "remove the Swarm network"])?;
     let remedy = error.split('`').nth(1).context("the error has no command")?;
     let outside = lab.router().to_string();
     one.ping("near-client", &outside)?;

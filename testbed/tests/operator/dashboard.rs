@@ -115,7 +115,7 @@ fn service_map_draws_each_dependency_once() -> anyhow::Result<()> {
     host.weft("service create web --network shop")?.ok()?;
     host.weft("publish web 80 --port 8080")?.ok()?;
     let policy = |args: &str| host.weft(&format!("policy {args}"))?.ok();
-    let deny = policy("deny shop --from web --to db")?;
+    let deny = policy("deny shop --from web --to db --force")?;
     let audit = policy("deny shop --from db --audit")?;
     let allow = policy("allow shop --from api --to-domain pay.example.com")?;
     let egress = policy("deny shop --from api --to-cidr 0.0.0.0/0 --to-cidr ::/0")?;

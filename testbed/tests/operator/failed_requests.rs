@@ -56,7 +56,7 @@ const CHANGING: [&str; 11] = [
     "service create api --network app -p 9101:80",
     "service update api --publish-add 9102:80",
     "publish api 9103:80",
-    "policy deny app --to api",
+    "policy deny app --to client",
     "policy rm app EGRESS",
     "drain client --undo",
     "network rm spare --force",

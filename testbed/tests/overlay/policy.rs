@@ -73,10 +73,12 @@ fn listed_selectors_are_valid_input_and_counted() -> anyhow::Result<()> {
         host.weft(&format!("policy {action} app --from {from} --to {to} --port {ports}"))?;
     ensure!(again.ok()? == name, "the listed policy has another meaning");
 
-    for command in ["policy deny app --from env=test", "policy ls"] {
-        let ran = host.weft(command)?;
-        ensure!(ran.code == 0 && ran.stderr.contains("--from env=test matches no"), "{ran}");
-    }
+    let unmatched = "--from env=test matches no";
+    host.weft("policy deny app --from env=test")?.refused(1, &[unmatched, "--force"])?;
+    host.weft("policy deny app --from env=test --force")?.ok()?;
+    host.weft("policy deny app --from env=test")?.ok()?;
+    let listed = host.weft("policy ls")?;
+    ensure!(listed.code == 0 && listed.stderr.contains(unmatched), "{listed}");
     lab.finish();
     Ok(())
 }
@@ -109,7 +111,7 @@ fn egress_audit_and_published_ports_are_enforced_and_traced() -> anyhow::Result<
 
     let audit = run("policy deny app --from web --to-cidr 0.0.0.0/0 --audit")?;
     expect(outside, 80, true, &format!("audit policy {audit}"))?;
-    let deny = run("policy deny app --from web --to-cidr 0.0.0.0/0")?;
+    let deny = run("policy deny app --to-cidr 0.0.0.0/0")?;
     let allow = run(&format!("policy allow app --from web --to-cidr {outside} --port 80"))?;
     expect(outside, 81, false, &deny)?;
     expect(outside, 80, true, &allow)?;
@@ -118,7 +120,7 @@ fn egress_audit_and_published_ports_are_enforced_and_traced() -> anyhow::Result<
     // An egress allow does not open a published port whose backend the source may not reach.
     let second: IpAddr = "203.0.113.1".parse()?;
     host.sh(&format!("ip address add {second}/32 dev lo"))?;
-    run("policy allow app --to-cidr 0.0.0.0/0")?;
+    run("policy allow app --from web --to-cidr 0.0.0.0/0")?;
     run("publish db 80 --network app --port 8080")?;
     run("publish db 80 --network app --port 8081 --allow-from 198.51.100.0/24")?;
     let remote = lab.host(2).address();
@@ -131,6 +133,15 @@ fn egress_audit_and_published_ports_are_enforced_and_traced() -> anyhow::Result<
         expect(ip, 8080, false, words)?;
     }
     expect(outside, 81, true, "")?;
+
+    // An exception that would cancel the deny is refused, so the trace's remedy removes it first.
+    let cancelling = host.weft("policy allow app --from web --to db")?;
+    cancelling.refused(1, &[&format!("`weft policy rm app {deny}`")])?;
+    let trace = host.weft("trace web db:80")?.stdout;
+    let mut commands = trace.split('`').skip(1).step_by(2);
+    let remedy = commands.find(|command| command.contains("&&")).context(trace.clone())?;
+    host.sh(&remedy.split_whitespace().collect::<Vec<_>>().join(" "))?;
+    expect(remote, 8080, true, "")?;
     lab.finish();
     Ok(())
 }

@@ -146,7 +146,11 @@ impl Test {
             new.extend(Policy::random_lockdown(random, names));
         }
         for policy in new {
-            self.policies.insert(host.weft(&policy.command(NETWORK))?.ok()?, policy);
+            let added = host.weft(&policy.command(NETWORK))?;
+            // weft refuses a deny that lies within an allow, whichever comes second.
+            if !added.stderr.contains("lies wholly within") {
+                self.policies.insert(added.ok()?, policy);
+            }
         }
         // The model has no history, so remove the policies that keep used names resolving.
         let listed = api_call(host, "GET", "/v1/policies", "")?.body;

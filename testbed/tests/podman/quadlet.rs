@@ -56,7 +56,7 @@ fn quadlet_units_connect_across_hosts() -> anyhow::Result<()> {
 
     // The sandboxed agent runs Podman in a unit of its own, and reads the member's labels from it.
     one.sh(&format!(
-        "weft policy deny app --to role=db
+        "weft policy deny app --to role=db --force
          podman run -d --network container:web --label role=db localhost/{IMAGE} sleep 1d"
     ))?;
     eventually(std::time::Duration::from_mins(1), "the policy applies", || {

@@ -7,7 +7,7 @@ mod current;
 mod read;
 mod send;
 
-pub(crate) use super::manifest_writer::write;
+pub(crate) use super::manifest_writer::{overridden_denies, write};
 
 #[cfg(test)]
 mod tests;

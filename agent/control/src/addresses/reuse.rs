@@ -13,7 +13,7 @@ use weft_model::{
 
 use crate::{
     cluster::Cluster,
-    request::{Description, Requester},
+    request::{Description, OTHER_ROUTE_LABEL, Requester},
     state::LocalState,
 };
 
@@ -86,8 +86,8 @@ pub fn default_mac(
 pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -> Predecessor {
     // Leave out the labels that the agent adds after the attach, because a new container lacks them.
     let late_prefix = if is_partial { "weft." } else { "weft.engine.shared." };
-    let labels: Vec<_> =
-        endpoint.labels.iter().filter(|(key, _)| !key.starts_with(late_prefix)).collect();
+    let is_late = |key: &str| key.starts_with(late_prefix) || key == OTHER_ROUTE_LABEL;
+    let labels: Vec<_> = endpoint.labels.iter().filter(|(key, _)| !is_late(key)).collect();
     let aliases = (!is_partial).then_some(&endpoint.aliases);
     let description = (&endpoint.name, &endpoint.service, aliases, labels);
 

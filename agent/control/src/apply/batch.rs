@@ -8,7 +8,7 @@ use weft_model::{Label, PolicyAction};
 use super::Change;
 use crate::{
     limits::{MAX_RECORD_BYTES, json_bytes},
-    request::{PolicyFields, Request, ServiceOrder},
+    request::{Planned, PolicyFields, Request, ServiceOrder},
 };
 
 /// One request that combines the similar changes at the start of a list.
@@ -31,7 +31,11 @@ impl Batch {
                 let len = policies.len();
                 let network = network.to_string();
                 let owner = owner.clone();
-                Some(Self { len, request: Request::AddPolicies { network, policies, owner } })
+                let later = planned(&changes[len..]);
+                Some(Self {
+                    len,
+                    request: Request::AddPolicies { network, policies, owner, later },
+                })
             }
             Change::RemovePolicy { network, name } => {
                 let names = leading_removals(changes, network, action_in(name));
@@ -48,6 +52,26 @@ impl Batch {
             _ => None,
         }
     }
+}
+
+/// Returns the parts of `changes` that decide whether a deny holds.
+fn planned(changes: &[Change]) -> Planned {
+    let mut planned = Planned::default();
+    for change in changes {
+        match change {
+            Change::AddPolicy { network, policy, .. } => {
+                planned.on(network).added.push(policy.to_policy());
+            }
+            Change::RemovePolicy { network, name } => {
+                planned.on(network).removed.insert(name.clone());
+            }
+            Change::CreateService(service) => {
+                planned.on(&service.network).services.insert(service.name.clone());
+            }
+            _ => {}
+        }
+    }
+    planned
 }
 
 /// Returns the changes to services at the start of `changes` that are of the same kind as `first`.

@@ -101,10 +101,11 @@ impl DryRun {
     /// Fails if the real controller would refuse the first change.
     pub fn advance(&mut self, changes: &[Change], inspect: Inspect<'_>) -> Result<usize, Refusal> {
         let Some(first) = changes.first() else { return Ok(0) };
-        // If the batch applies no change, try the first change alone, because a batch does not
-        // report the reason for a refusal.
+        // If the batch applies no change, try the first change alone, because only a batch of new
+        // policies reports the reason for a refusal.
         match Batch::first_of(changes).and_then(|batch| self.ask_batch(batch, inspect)) {
             Some(Ok(Answer::Made(count @ 1..))) => Ok(count),
+            Some(Err(refusal)) if matches!(first, Change::AddPolicy { .. }) => Err(refusal),
             _ => self.change(first.clone(), inspect).map(|()| 1),
         }
     }

@@ -16,7 +16,7 @@ use weft_shell::command;
 
 use super::{Judge, MIN_DURATION};
 use crate::{
-    exception::{Allowed, Exception, exact, port_list},
+    exception::{Allowed, exact, port_list},
     holders::{Holders, Millis},
     journal::{Key, Tally},
     open_egress,
@@ -217,7 +217,7 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
             Allowed::Address(*ip)
         }
     };
-    let advice = Exception { network, source, to: allowed, ports }.advice();
+    let advice = judge.exception(source, allowed, ports).advice();
     let traffic = match ports.as_slice() {
         [] => "without TCP or UDP".to_owned(),
         _ => format!("on {}", port_list(ports)),
@@ -225,7 +225,9 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
 
     // For a service that contacts ever new domains, also offer to open the ports to all addresses.
     let alternative = match to {
-        Destination::Domain(_) => open_egress::offer(network, &exact(source), ports),
+        Destination::Domain(_) => {
+            open_egress::offer(judge.cluster, judge.network, &exact(source), ports)
+        }
         Destination::Address(..) => String::new(),
     };
 

@@ -396,6 +396,13 @@ impl<'a> Site<'a> {
         selectors.into_iter().collect()
     }
 
+    /// Returns whether weft can restrict the egress of any container of this network.
+    pub(super) fn has_routed_container(&self) -> bool {
+        let routed_by_weft = self.cluster.sandboxes_routed_by_weft();
+        let mut endpoints = self.cluster.endpoints(self.network.id);
+        endpoints.any(|placed| routed_by_weft.contains(&(placed.node, &placed.endpoint.sandbox)))
+    }
+
     /// Returns the running and exited containers that `selector` certainly matches.
     fn selected(&self, selector: &Selector) -> impl Iterator<Item = &'a Endpoint> {
         let endpoints = self.containers.0.values().copied();

@@ -269,6 +269,44 @@ fn egress_stays_open_if_another_network_does_not_observe_it() {
     );
 }
 
+#[test]
+fn default_deny_within_an_allow_is_only_proposed() {
+    let suggestion = suggested(&[("allow-1", json!({"action": "allow"}))], &["3 2 5432"]);
+    assert!(!lines(&suggestion).contains(&"deny".to_owned()), "{:?}", lines(&suggestion));
+    assert!(suggestion.warnings.iter().any(|warning| warning.contains("within policy allow-1")));
+    assert_eq!(suggestion.proposed.len(), 1);
+}
+
+#[test]
+fn service_with_another_gateway_is_exempt_from_the_egress_deny() {
+    let app = network(1, "app");
+    let site = Builder::default()
+        .node(1)
+        .network(1, &app)
+        .endpoint(1, &app, "routed", "10.1.0.2")
+        .endpoint(1, &app, "bridged", "10.1.0.3")
+        .change_endpoint(1, &app, "10.1.0.3", |endpoint| endpoint.default_route = false);
+
+    let suggestion = suggest(&site.build(), &[&app], &FlowReport::default(), &Default::default());
+    assert_eq!(lines(&suggestion), ["allow bridged 0.0.0.0/0,::/0", "deny", "deny 0.0.0.0/0,::/0"]);
+}
+
+#[test]
+fn remedy_removes_the_deny_that_it_would_cancel() {
+    let exact = json!({"action": "deny", "from": {"name": "app"}, "to": {"name": "db"},
+                       "port_ranges": ["5432"]});
+    let policies = [("deny-1", json!({"action": "deny"})), ("deny-2", exact)];
+    let shop = snapshot(&CONTAINERS[..2], &policies);
+    let report = observed(&shop, &["3 2 5432 denied", "3 2 22 denied"]);
+
+    let commands = report.flows.iter().map(|flow| flow.remedy.as_ref()?.split('`').nth(1));
+    let allow = "weft policy allow app --from app.shop --to db.shop --port";
+    assert_eq!(
+        commands.flatten().collect::<Vec<_>>(),
+        [format!("weft policy rm app deny-2 && {allow} 5432/tcp"), format!("{allow} 22/tcp")]
+    );
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 

@@ -9,17 +9,20 @@ pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
     &changes[..Batch::first_of(changes).map_or(1, |batch| batch.len.max(1))]
 }
 
-/// Sends `changes`, which come from [`next_request`]. Returns how many the agent has applied, which
-/// is at least one.
+/// Sends the [`next_request`] of `changes`. Returns how many the agent has applied, which is at
+/// least one.
 pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
-    if changes.len() > 1 {
+    let request = next_request(changes);
+    // Send the later changes along with new policies, so that the agent judges those by the result.
+    let is_policy = matches!(request[0], Change::AddPolicy { .. });
+    if is_policy || request.len() > 1 {
         // If the batch applies nothing, send its first change alone to learn the reason.
-        let applied = agent.send_batch(changes).await?;
+        let applied = agent.send_batch(if is_policy { changes } else { request }).await?;
         if applied > 0 {
-            return Ok(applied.min(changes.len()));
+            return Ok(applied.min(request.len()));
         }
     }
-    send_one(&changes[0], agent).await.map(|()| 1)
+    send_one(&request[0], agent).await.map(|()| 1)
 }
 
 async fn send_one(change: &Change, agent: &Client) -> anyhow::Result<()> {

@@ -79,6 +79,31 @@ fn batches_keep_the_order_and_stop_at_the_limit() {
     assert!(copy.advance(&removals[3..], &scan).is_err());
 }
 
+#[test]
+fn batch_is_judged_by_the_result_of_its_list() {
+    let mut hosts = Hosts::new(1);
+    let network: Change = from_value(json!({"create_network": {"name": "app"}})).unwrap();
+    hosts.ask(1, network.into()).unwrap();
+    let allow = hosts::add_policy("app", json!({"action": "allow"}));
+    let Ok(Answer::Policy(name)) = hosts.ask(1, allow) else { panic!("the allow is refused") };
+
+    let deny = json!({"network": "app", "owner": "shop", "policy": {"action": "deny"}});
+    let changes: Vec<Change> = from_value(json!([
+        {"add_policy": deny},
+        {"remove_policy": {"network": "app", "name": name}},
+    ]))
+    .unwrap();
+    let batch = |changes| Batch::first_of(changes).unwrap().request;
+
+    let refusal = DryRun::new(hosts.fork(1)).advance(&changes[..1], &scan).unwrap_err();
+    assert!(refusal.message.contains(&format!("within policy {name}")), "{refusal}");
+    assert_eq!(hosts.ask(1, batch(&changes[..1])).unwrap_err(), refusal);
+    assert_eq!(hosts.ask(1, changes[0].clone().into()).unwrap_err(), refusal);
+
+    assert_eq!(DryRun::new(hosts.fork(1)).advance(&changes, &scan), Ok(1));
+    assert!(matches!(hosts.ask(1, batch(&changes)), Ok(Answer::Made(1))));
+}
+
 fn service(mut fields: Value) -> Value {
     fields.as_object_mut().unwrap().entry("network").or_insert(json!("app"));
     json!({"create_service": fields})

@@ -112,7 +112,8 @@ pub(super) const RESPONSES: &[(&str, &str)] = &[
     (
         "POST /v1/policies/batch",
         "The number of leading changes to policies or services that were made. Send the rest \
-         again, or after 0, send one singly for its error.",
+         again, or after 0, send one singly for its error. New policies are judged by the result \
+         of the whole list, and the request fails if the first is refused.",
     ),
     (
         "POST /v1/dry-run",

@@ -10,7 +10,7 @@ use weft_container::engine::ContainerInspect;
 use weft_control::{
     Snapshot,
     refusal::Refusal,
-    request::{PortRequest, PublishedPort, Request},
+    request::{OTHER_ROUTE_LABEL, PortRequest, PublishedPort, Request},
 };
 use weft_findings::{FindingId, Found, found};
 use weft_model::{EndpointId, Family};
@@ -300,6 +300,32 @@ async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Opti
         }
     }
     None
+}
+
+/// Returns the label of a container whose default route uses a network of another driver, such as
+/// its project's bridge. Docker chooses among the gateways itself, and tells the plugin nothing of
+/// one that it passes over.
+pub(super) async fn other_route_label(
+    cx: &Context,
+    container: &ContainerInspect,
+) -> Option<(String, String)> {
+    let mut weft_macs = Vec::new();
+    let mut other_gateways = Vec::new();
+    for (name, settings) in &container.network_settings.networks {
+        let id = EngineId::try_from(settings.endpoint_id.clone()).ok();
+        match id.and_then(|id| Some(cx.registry().endpoints.get(&id)?.mac)) {
+            Some(mac) => weft_macs.push(mac.octets()),
+            None if settings.gateway.is_empty() && settings.gateway_v6.is_empty() => {}
+            None => other_gateways.push(name.as_str()),
+        }
+    }
+    if weft_macs.is_empty() || other_gateways.is_empty() {
+        return None;
+    }
+
+    let DefaultRoutes { v4, v6 } = cx.read_routes(&container.network_settings.sandbox_key).await?;
+    let is_elsewhere = [v4, v6].iter().flatten().any(|mac| !weft_macs.contains(mac));
+    is_elsewhere.then(|| (OTHER_ROUTE_LABEL.to_owned(), other_gateways.join(",")))
 }
 
 /// Returns whether any of a container's `endpoints` that shares an address family with `gateway`

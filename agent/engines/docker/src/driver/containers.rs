@@ -205,6 +205,7 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
 async fn added_labels(cx: &Context, inspected: &ContainerInspect) -> Labels {
     let mut added = Labels::new();
     added.extend(servers_label(cx, inspected).await);
+    added.extend(connectivity::other_route_label(cx, inspected).await);
     if let Some(path) = own_volume(cx, inspected).await {
         added.insert(labels::VOLUME.to_owned(), path);
     }

@@ -164,7 +164,9 @@ fn on_network_event(cx: &Context, event: &Event) {
             true
         }
         // Inspect a container that is on a weft network, because its default route may have moved.
-        "disconnect" if is_weft || name.is_some_and(is_predefined) => is_ours(cx, container),
+        "connect" | "disconnect" if is_weft || name.is_some_and(is_predefined) => {
+            is_ours(cx, container)
+        }
         // Inspect containers on user-defined networks of any driver, because their names can take
         // precedence over names on weft networks.
         "connect" | "disconnect" => {

@@ -42,6 +42,26 @@ impl Draft<'_> {
             for (service, other) in siblings.open_on(site.network) {
                 self.keep_egress_open(service, other);
             }
+            self.exempt_other_gateways();
+        }
+    }
+
+    /// Exempts the services that would bypass the new default deny through another gateway, because
+    /// the agent would refuse the deny for all the others too. If there are no others, the deny is
+    /// useless, and later becomes a comment.
+    fn exempt_other_gateways(&mut self) {
+        let site = self.site;
+        if !site.has_routed_container() {
+            return;
+        }
+
+        for service in site.with_other_gateway() {
+            let Ok(from) = site.service_selector(&service) else { continue };
+            if !site.denies(&from).any(|(_, deny)| deny.is_egress()) {
+                let note =
+                    format!("{from} leaves through another gateway. Delete this if you switch it.");
+                self.add_if_new(egress(PolicyAction::Allow, from), note);
+            }
         }
     }
 

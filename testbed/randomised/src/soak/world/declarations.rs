@@ -165,6 +165,7 @@ impl World {
         self.traffic.excuse_policy(network, policy);
         self.change(node, key, Some(Fact::Present), || {
             node.call("POST", &format!("networks/{network}/policies"), &json!(policy))
+                .map_err(skip_ineffective_deny)
         })
     }
 
@@ -236,7 +237,7 @@ impl World {
         fs::write(&file, toml(manifest.as_ref()))?;
         // A declared service may close the port in its backends' labels.
         let command = format!("apply --prune --force -f {}", file.display());
-        self.request(node, || node.cli(&command))?;
+        self.request(node, || node.cli(&command).map_err(skip_ineffective_deny))?;
         let Some(manifest) = manifest else {
             let key = Key::Network(self.network(APPLIED)?);
             self.model().write(node.number, key, None);
@@ -261,6 +262,15 @@ impl World {
             node.get("status").is_ok_and(|status| status["node"]["name"] == new)
         })
     }
+}
+
+/// Skips the step if weft has refused it as a whole, because a deny would not hold. The generator
+/// draws policies without regard to the others, or to the containers' routes.
+fn skip_ineffective_deny(failure: Failure) -> Failure {
+    let Failure::Refused(why) = &failure else { return failure };
+    let reasons = ["the deny would have no effect", "would cancel policy", "would bypass the deny"];
+    let is_ineffective = reasons.iter().any(|reason| why.contains(reason));
+    if is_ineffective && !why.contains("partly applied") { Failure::Skipped } else { failure }
 }
 
 /// Returns the name under which a host lists a policy.

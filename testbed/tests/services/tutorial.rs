@@ -41,6 +41,7 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
 
     site.power_off(3)?;
     (1..=2).try_for_each(|index| has_the_data(&site, index))?;
+    eventually(TIMEOUT, "h3 is lost", || site.sh(1, "weft node ls | grep 'h3 .*suspect'"))?;
     follow(&site, remove)?;
     site.provision(3)?;
     site.sh(3, FIREWALLD)?;

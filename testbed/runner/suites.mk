@@ -166,6 +166,7 @@ test-applications.reads = $(call tests,cluster services) testbed/randomised/src/
 test-applications: deps application-deps current-programs randomised-build ## Compare real applications on weft and on a Docker bridge; SEEDS=... selects seeds or step files
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) \
 	RUST_BACKTRACE=0 $(RANDOMISED) applications $(SOAK_OPTIONS) $(SEEDS)
+	[ -n "$(SEEDS)$(SOAK_OPTIONS)" ] || RUST_BACKTRACE=0 $(RANDOMISED) applications --restrictions
 	[ -n "$(SEEDS)" ] || $(SUITE) 'ignored($@)'
 
 NIGHTLY_SUITES += soak
@@ -212,7 +213,7 @@ fuzz: rust ## Run every decoder on 10 million inputs from a new seed; SEED=n rep
 
 NIGHTLY_SUITES += test-benchmarks
 test-benchmarks.reads = $(LAB) testbed/bench/src/*
-test-benchmarks: deps engine-deps web-deps name-deps bench-deps current-programs bench-build ## Start every benchmark briefly, without judging its results
+test-benchmarks: deps application-deps name-deps bench-deps current-programs bench-build ## Start every benchmark briefly, without judging its results
 	$(CARGO) build --release -p weft-vxlan --example services
 	WEFT_PROGRAMS=$(PROGRAMS) testbed/bench/start-benchmarks target/release
 

@@ -7,6 +7,7 @@
 //!                                   └──────────────── weft status ─────────────┘
 //! ```
 
+mod restrictions;
 mod generator;
 mod run;
 mod expected;
@@ -44,11 +45,21 @@ pub(crate) struct Options {
     /// Kinds of event and features to leave out of seeds
     #[arg(long, value_delimiter = ',', value_parser = parse_feature)]
     without: Vec<String>,
+    /// Instead, run restrictions and later events on light containers, and check the operator's intent
+    #[arg(long, conflicts_with_all = ["events", "without"])]
+    restrictions: bool,
+    /// Continue after a violation, and report the first one of each kind
+    #[arg(long, requires = "restrictions")]
+    keep_going: bool,
     #[command(flatten)]
     runs: harness::Options,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    if options.restrictions {
+        return restrictions::run(options);
+    }
+
     let reproducers = expected::ALL.iter().map(|failure| (failure.name, failure.reproducer()));
     let fixed = reproducers.chain([
         ("rare-connections", rare::script()),

@@ -3,6 +3,8 @@
 mod run;
 pub(crate) mod journal;
 pub(crate) mod node;
+pub(crate) mod server;
+pub(crate) mod sockets;
 pub(crate) mod netns;
 pub(crate) mod outcome;
 pub(crate) mod shrink;

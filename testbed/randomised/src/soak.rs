@@ -13,9 +13,7 @@ mod check;
 mod world;
 mod listing;
 mod traffic;
-mod server;
 mod model;
-mod sockets;
 mod step;
 mod declarations;
 
@@ -25,7 +23,9 @@ use self::{
     generator::Generator,
     step::{Script, Step},
 };
-use crate::harness::{self, Report, Run, Suite, journal, locked, netns::Netns, node, outcome};
+use crate::harness::{
+    self, Report, Run, Suite, journal, locked, netns::Netns, node, outcome, server, sockets,
+};
 
 /// Run random operations and faults on real clusters, and compare them with a model
 ///

@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub(super) use crate::harness::{server::DOMAIN, sockets::Protocol};
+
 /// The host ports that services publish.
 pub(super) const SERVICE_PORTS: RangeInclusive<u16> = 8000..=8004;
 /// The TCP ports that services publish as a whole. The model identifies the range by its first port.
@@ -131,13 +133,6 @@ impl Publication {
     }
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Protocol {
-    Tcp,
-    Udp,
-}
-
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Mode {
@@ -209,8 +204,6 @@ pub(super) struct Policy {
     pub(super) audit: bool,
 }
 
-/// The only external name that has an address.
-pub(super) const DOMAIN: &str = "api.outside.test";
 /// The domains of policies. Only the last one does not cover [`DOMAIN`].
 pub(super) const DOMAINS: [&str; 3] = [DOMAIN, "*.outside.test", "outside.test"];
 

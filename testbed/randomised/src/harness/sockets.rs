@@ -11,23 +11,31 @@ use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
 };
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 use weft_testbed::CONGESTION_CONTROL;
 
-use super::{Netns, declarations::Protocol};
+use super::netns::Netns;
+
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Protocol {
+    Tcp,
+    Udp,
+}
 
 /// A connection to try.
 #[derive(Clone, Debug)]
-pub(super) struct Dial {
-    pub(super) from: Netns,
-    pub(super) bind: Option<SocketAddr>,
-    pub(super) to: SocketAddr,
-    pub(super) protocol: Protocol,
+pub(crate) struct Dial {
+    pub(crate) from: Netns,
+    pub(crate) bind: Option<SocketAddr>,
+    pub(crate) to: SocketAddr,
+    pub(crate) protocol: Protocol,
 }
 
 impl Dial {
     /// Returns a non-blocking socket that has started to connect.
-    pub(super) fn connect(&self) -> io::Result<Socket> {
+    pub(crate) fn connect(&self) -> io::Result<Socket> {
         let kind = match self.protocol {
             Protocol::Tcp => Type::STREAM,
             Protocol::Udp => Type::DGRAM,
@@ -60,10 +68,10 @@ impl Dial {
 
 /// The first line from a [`Server`](super::server::Server).
 #[derive(Clone, Debug)]
-pub(super) struct Greeting {
-    pub(super) server: String,
+pub(crate) struct Greeting {
+    pub(crate) server: String,
     /// The source address that the server saw.
-    pub(super) client: IpAddr,
+    pub(crate) client: IpAddr,
 }
 
 impl Greeting {
@@ -78,7 +86,7 @@ impl Greeting {
 }
 
 /// Opens all connections at once, and returns each with its greeting.
-pub(super) fn exchange<'a>(
+pub(crate) fn exchange<'a>(
     dials: impl IntoIterator<Item = &'a Dial>,
     timeout: Duration,
 ) -> Vec<io::Result<(Greeting, Socket)>> {
@@ -109,7 +117,7 @@ pub(super) fn exchange<'a>(
 }
 
 /// Waits until sockets have data or an error, and returns their positions in ascending order.
-pub(super) fn readable<'a>(
+pub(crate) fn readable<'a>(
     sockets: impl Iterator<Item = &'a Socket>,
     timeout: PollTimeout,
 ) -> Vec<usize> {
@@ -119,8 +127,8 @@ pub(super) fn readable<'a>(
 }
 
 /// The time for which a TCP connection survives an outage.
-pub(super) const TCP_TIMEOUT: Duration = Duration::from_mins(15);
+pub(crate) const TCP_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// The addresses of two clients outside the cluster. The first also has a server, for egress and DNS.
-pub(super) const OUTSIDE: [IpAddr; 2] =
+pub(crate) const OUTSIDE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)), IpAddr::V4(Ipv4Addr::new(10, 99, 0, 2))];

@@ -23,8 +23,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use weft_testbed::{CONGESTION_CONTROL, dns_response};
 
 use super::{
-    Netns,
-    declarations::DOMAIN,
+    netns::Netns,
     sockets::{OUTSIDE, TCP_TIMEOUT, readable},
 };
 
@@ -34,7 +33,7 @@ use super::{
 /// receive [`HALF_CLOSE`]. UDP port 80 replies with the greeting. TCP port 90 answers HTTP health
 /// checks.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(crate) struct Server {
     namespace: Arc<File>,
     sick: Arc<AtomicBool>,
     stop: Socket,
@@ -42,12 +41,12 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn start(namespace: &Path, name: &str) -> anyhow::Result<Self> {
+    pub(crate) fn start(namespace: &Path, name: &str) -> anyhow::Result<Self> {
         Self::start_on(namespace, name, &PORTS)
     }
 
     /// Starts a server that also answers DNS queries, unless it is sick. Only [`DOMAIN`] exists.
-    pub(super) fn start_with_dns(namespace: &Path, name: &str) -> anyhow::Result<Self> {
+    pub(crate) fn start_with_dns(namespace: &Path, name: &str) -> anyhow::Result<Self> {
         Self::start_on(namespace, name, &[&PORTS[..], &[(Role::Dns, 53)]].concat())
     }
 
@@ -62,12 +61,12 @@ impl Server {
         Ok(Self { namespace, sick, stop, thread: Some(thread::spawn(|| task.run())) })
     }
 
-    pub(super) fn netns(&self) -> Netns {
+    pub(crate) fn netns(&self) -> Netns {
         Netns::of(&self.namespace)
     }
 
     /// Makes the health check fail or pass.
-    pub(super) fn set_sick(&self, sick: bool) {
+    pub(crate) fn set_sick(&self, sick: bool) {
         self.sick.store(sick, Ordering::Relaxed);
     }
 }
@@ -191,8 +190,10 @@ fn listen(ports: &[(Role, u16)]) -> io::Result<Vec<(Role, Socket)>> {
     ports.iter().copied().map(open).collect()
 }
 
+/// The only name that the DNS server resolves.
+pub(crate) const DOMAIN: &str = "api.outside.test";
 /// The byte that makes an echo server close its side of the connection, and keep reading.
-pub(super) const HALF_CLOSE: u8 = b'!';
+pub(crate) const HALF_CLOSE: u8 = b'!';
 const PORTS: [(Role, u16); 4] = [
     (Role::Datagrams, 80),
     (Role::EchoListener, 80),

@@ -278,25 +278,22 @@ pub(crate) fn is_service_form(stored: &Label, given: &Label) -> bool {
             && QualifiedName::of_record(stored).is_some_and(|name| name.service == *given))
 }
 
-/// Returns `given` with the selectors of the one `stored` policy that it means, if there is one. A
-/// policy with exactly the given selectors takes precedence.
+/// Returns the one `stored` policy that `given` means, if there is one. A policy with exactly the
+/// given selectors takes precedence.
 pub(crate) fn stored_policy<'a>(
     given: &PolicyFields,
     stored: impl IntoIterator<Item = &'a Policy>,
 ) -> Result<Option<PolicyFields>, Refusal> {
     let policy = given.to_policy();
-    let mut forms = Vec::new();
+    let mut forms: Vec<PolicyFields> = Vec::new();
     for other in stored.into_iter().filter(|other| is_policy_form(other, &policy)) {
-        let mut form = given.clone();
-        form.from.clone_from(&other.from);
-        if let Some(to) = other.to() {
-            form.to.clone_from(to);
-        }
-
-        if form == *given {
+        let form = PolicyFields::from(other);
+        let has_same_selectors =
+            |other: &PolicyFields| other.from == form.from && other.to == form.to;
+        if has_same_selectors(given) {
             return Ok(Some(form));
         }
-        if !forms.contains(&form) {
+        if !forms.iter().any(has_same_selectors) {
             forms.push(form);
         }
     }

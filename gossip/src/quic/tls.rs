@@ -9,7 +9,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use rustls::{
     ClientConfig, ServerConfig, SignatureScheme,
     client::{ResolvesClientCert, Resumption, danger::ServerCertVerifier},
-    crypto::CryptoProvider,
+    crypto::{CryptoProvider, aws_lc_rs::kx_group},
     server::{ClientHello, NoServerSessionStorage, ResolvesServerCert},
     sign::CertifiedKey,
 };
@@ -157,6 +157,9 @@ pub(super) fn relayed(timing: &Timing) -> TransportConfig {
     config
 }
 
+/// Returns a provider whose only key exchange is the post-quantum hybrid, so that the choice does
+/// not follow rustls's defaults.
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+    let defaults = rustls::crypto::aws_lc_rs::default_provider();
+    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519MLKEM768], ..defaults })
 }

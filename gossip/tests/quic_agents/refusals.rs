@@ -89,6 +89,23 @@ async fn missing_certificate_or_wrong_alpn_is_rejected() {
 }
 
 #[tokio::test]
+async fn only_the_post_quantum_key_exchange_is_accepted() {
+    use rustls::crypto::{CryptoProvider, aws_lc_rs};
+
+    let cluster = Cluster::start();
+    for &group in aws_lc_rs::ALL_KX_GROUPS {
+        let provider = CryptoProvider { kx_groups: vec![group], ..aws_lc_rs::default_provider() };
+        let peer = UnknownPeer::with_provider(provider, None, b"weft/2");
+
+        // The client finishes its handshake before the server misses the certificate.
+        let has_agreed = peer.connect(cluster.issuer.address()).await.is_ok();
+
+        let name = group.name();
+        assert_eq!(has_agreed, name == rustls::NamedGroup::X25519MLKEM768, "{name:?}");
+    }
+}
+
+#[tokio::test]
 async fn join_proof_is_rejected_with_another_key() {
     let cluster = Cluster::start();
     let token = cluster.token();

@@ -6,7 +6,7 @@ use quinn::{
 use rustls::{
     DigitallySignedStruct, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    crypto::aws_lc_rs::default_provider,
+    crypto::{CryptoProvider, aws_lc_rs::default_provider},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime},
 };
 
@@ -29,7 +29,15 @@ impl UnknownPeer {
         identity: Option<(Vec<CertificateDer<'static>>, &rcgen::KeyPair)>,
         alpn: &[u8],
     ) -> Self {
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        Self::with_provider(default_provider(), identity, alpn)
+    }
+
+    pub(crate) fn with_provider(
+        provider: CryptoProvider,
+        identity: Option<(Vec<CertificateDer<'static>>, &rcgen::KeyPair)>,
+        alpn: &[u8],
+    ) -> Self {
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()

@@ -62,7 +62,8 @@ fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
 
 #[test]
 fn keys_are_exchanged_without_direct_path() -> anyhow::Result<()> {
-    // A relayed QUIC datagram does not fit the MTU of h3 whole, which h2 cannot see from its own path.
+    // The post-quantum handshake needs several full QUIC datagrams. A relayed one does not fit the
+    // MTU of h3 whole, which h2 cannot see from its own path.
     let lab = Lab::builder().hosts(3).mtu(3, 1280).build()?;
     lab.partition(&[2], &[3])?;
     lab.form_cluster()?;

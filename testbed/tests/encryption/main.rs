@@ -6,6 +6,7 @@ mod drops;
 mod flows;
 mod generated_sites;
 mod large_packets;
+mod overload;
 mod paths;
 mod refusals;
 mod sites;

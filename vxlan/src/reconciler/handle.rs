@@ -277,6 +277,16 @@ impl DataPlane {
         empty_if_absent(self.query(network, |(kernel, _)| kernel.traffic()).await)
     }
 
+    /// Returns the number of frames that an encrypted network's TAP device has dropped, because the
+    /// tunnel did not read them in time.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the network has no TAP device on this host, or if the kernel cannot be read.
+    pub async fn tap_drops(&self, network: NetworkId) -> Result<u64, QueryError> {
+        self.query(network, |(kernel, _)| kernel.tap_drops()).await
+    }
+
     /// Attaches a sandbox to a network, creating the network's links if needed. Idempotent, and
     /// rolled back on failure.
     ///

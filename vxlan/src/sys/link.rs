@@ -54,6 +54,8 @@ pub(crate) struct Link {
     pub(crate) address_generation: Option<In6AddrGenMode>,
     /// The traffic counters of a veth, from the peer's point of view.
     pub(crate) peer_traffic: PortTraffic,
+    /// The number of packets that the device has dropped instead of sending them.
+    pub(crate) dropped: u64,
 }
 
 impl NetlinkDeserializable for Link {
@@ -76,6 +78,7 @@ impl NetlinkDeserializable for Link {
                 LinkAttribute::Link(index) => link.peer = Some(index),
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(nsid),
                 LinkAttribute::Stats64(stats) => {
+                    link.dropped = stats.tx_dropped;
                     link.peer_traffic = PortTraffic {
                         received: Traffic { packets: stats.tx_packets, bytes: stats.tx_bytes },
                         sent: Traffic { packets: stats.rx_packets, bytes: stats.rx_bytes },

@@ -31,7 +31,7 @@ pub enum DropReason {
     Spoofed,
     /// The packet exceeds the path MTU, and was not split.
     TooBig,
-    /// A TAP queue, socket buffer or inter-thread channel was full.
+    /// The uplink cannot keep up, or a TAP queue, socket buffer or inter-thread channel was full.
     Queue,
     /// The packet or frame is invalid or uses an unsupported format.
     Malformed,

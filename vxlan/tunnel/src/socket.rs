@@ -4,7 +4,7 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr, UdpSocket},
-    os::fd::{AsFd, BorrowedFd},
+    os::fd::{AsFd, AsRawFd as _, BorrowedFd},
 };
 
 use nix::{
@@ -89,6 +89,18 @@ impl QueueSocket {
 
     pub(crate) fn local(&self) -> SocketAddr {
         self.local
+    }
+
+    /// Returns the memory of the packets that the socket has sent and that are still in the host.
+    #[expect(unsafe_code, reason = "no library wraps SIOCOUTQ")]
+    pub(crate) fn unsent_bytes(&self) -> io::Result<usize> {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the socket is open, and `SIOCOUTQ`, which udp(7) also names `TIOCOUTQ`, writes one
+        // C int.
+        Errno::result(unsafe {
+            libc::ioctl(self.udp.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes)
+        })?;
+        usize::try_from(bytes).map_err(io::Error::other)
     }
 }
 

@@ -11,6 +11,7 @@ mod open_worker;
 mod remotes;
 mod seal_worker;
 mod encap;
+mod backlog;
 mod outbox;
 mod poller;
 mod busy_poll;

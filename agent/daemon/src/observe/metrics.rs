@@ -22,13 +22,14 @@ use axum::{
 use prometheus_client::{
     collector::Collector, encoding::DescriptorEncoder, metrics::info::Info, registry::Registry,
 };
-use weft_api::types::{FindingId, NodeLiveness};
+use weft_api::types::{EncryptionStatus, FindingId, NodeLiveness};
 use weft_control::{
     cluster::Cluster,
     request::{Answer, Request, SpaceUsage},
 };
 use weft_gossip::Gossip;
 use weft_model::{Label, NetworkId};
+use weft_tunnel::DropReason;
 
 pub(crate) use self::exposition::Format;
 use crate::{
@@ -115,6 +116,7 @@ impl Sources {
         let mut services = services::Reading::take(&snapshot.cluster, plane, &traffic).await;
         services.add_crashed(&self.report.exits.crashes());
         let denied = self.report.recorder.denied_packets().await;
+        let tunnel_counters = self.tunnel_counters(&encryption).await;
         Reading {
             totals,
             names,
@@ -136,11 +138,31 @@ impl Sources {
             limits: limits::Reading::take(&snapshot.cluster, self.report.limits.samples()),
             paths: paths::Reading::take(&snapshot.cluster, self.report.data_plane()),
             sealed: encryption::Reading {
+                counters: tunnel_counters,
                 status: encryption,
-                counters: self.encryption.counters(),
                 loss: self.encryption.loss(),
             },
         }
+    }
+
+    /// Returns the tunnel's counters, with the frames that the kernel dropped before the tunnel
+    /// could read them.
+    async fn tunnel_counters(&self, status: &EncryptionStatus) -> weft_tunnel::Counters {
+        let mut counters = self.encryption.counters();
+        for network in &status.networks {
+            if !network.carried {
+                continue;
+            }
+            let id = network.network_id;
+            let Some(traffic) = counters.networks.get_mut(&id) else { continue };
+            match self.report.data_plane().tap_drops(id).await {
+                Ok(0) => {}
+                Ok(dropped) => *traffic.drops.entry(DropReason::Queue).or_default() += dropped,
+                // Omit the sample, because a lower value would look like a reset of the counter.
+                Err(_) => drop(traffic.drops.remove(&DropReason::Queue)),
+            }
+        }
+        counters
     }
 }
 

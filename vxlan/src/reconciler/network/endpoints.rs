@@ -21,7 +21,10 @@ use crate::{
         netlink::Netlink,
         reconcile::{KernelError, KernelTable},
     },
-    tables::ports::{self, KernelPorts, Ports},
+    tables::{
+        ports::{self, KernelPorts, Ports},
+        vtep,
+    },
 };
 
 impl NetworkKernel {
@@ -93,6 +96,10 @@ impl NetworkKernel {
             Some((endpoint, PortTraffic { received, ..link.peer_traffic }))
         };
         Ok(links.values().filter_map(port).collect_tree())
+    }
+
+    pub(crate) fn tap_drops(&mut self) -> Result<u64, KernelError> {
+        Ok(self.inside.link(vtep::TAP)?.dropped)
     }
 
     fn read_present(&mut self) -> Result<BTreeMap<EndpointId, Option<i32>>, KernelError> {

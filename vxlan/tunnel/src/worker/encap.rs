@@ -10,7 +10,7 @@ use std::{
 
 use weft_model::NodeId;
 
-use super::{outbox::Outbox, sealers::Sealers};
+use super::{backlog::Backlog, outbox::Outbox, sealers::Sealers};
 use crate::{
     DropReason, Forwarding, RemoteEndpoint,
     counters::WorkerTraffic,
@@ -30,6 +30,8 @@ pub(super) struct Encap {
     routes: Arc<Routes>,
     sealers: Sealers,
     outbox: Outbox,
+    /// The backlog of each socket.
+    backlogs: Vec<Backlog>,
     /// The peers that were reported to the control thread as used since `used_since`.
     used: BTreeSet<NodeId>,
     used_since: Instant,
@@ -61,6 +63,7 @@ impl Encap {
             routes: shared.routes.load_full(),
             sealers: Sealers::new(queue, shared.config.limits),
             outbox: Outbox::new(Arc::clone(&shared), queue),
+            backlogs: vec![Backlog::new(now); shared.sockets.len()],
             used: BTreeSet::new(),
             used_since: now,
             shared,
@@ -192,11 +195,27 @@ impl Encap {
     /// Seals a frame as one packet, or a GSO frame as one packet per segment.
     #[inline]
     fn seal(&mut self, target: Target<'_>, frame: &mut Frame<'_>) -> Result<(), DropReason> {
+        self.admit(target.route, frame.buffer.len())?;
         let splitter = frame.splitter()?;
         if exceeds_mtu(&frame.headers, &splitter, target.route.inner_mtu) {
             return self.seal_oversized(target, frame, &splitter);
         }
         self.seal_segments(target, frame, &splitter)
+    }
+
+    /// Refuses a frame of `len` bytes if too much of the tunnel's traffic waits for the uplink.
+    #[inline]
+    fn admit(&mut self, route: &Route, len: usize) -> Result<(), DropReason> {
+        let NextHop::Direct(hops) = &route.next_hop else { return Ok(()) };
+        let socket = hops[self.queue % hops.len()].socket;
+        let unsent = || {
+            self.shared.syscalls.sealing[self.queue].add(1);
+            self.shared.sockets[socket].unsent_bytes()
+        };
+        match self.backlogs[socket].admits(self.now, len, unsent) {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err(DropReason::Queue),
+        }
     }
 
     #[inline]

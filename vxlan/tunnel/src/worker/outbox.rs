@@ -1,9 +1,6 @@
-use std::{ops::Range, os::fd::AsFd, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
-use nix::{
-    errno::Errno,
-    poll::{PollFd, PollFlags, PollTimeout, poll},
-};
+use nix::errno::Errno;
 use socket2::SockAddr;
 
 use crate::{
@@ -137,8 +134,6 @@ impl Outbox {
                     used.add(segmented.count() as u64);
                     runs.start = sent.end;
                 }
-                // Retry if the full socket has room again, or if a signal interrupted the call.
-                Err(Errno::EAGAIN) if wait_writable(socket) => {}
                 Err(Errno::EINTR) => {}
                 // Any other error applies to the first run only.
                 Err(errno) => {
@@ -192,7 +187,6 @@ impl Outbox {
             let waiting = singles[next..].iter().map(|single| (single, &to));
             match self.sends.send(socket, &self.buffer, waiting) {
                 Ok(sent) => next += sent,
-                Err(Errno::EAGAIN) if wait_writable(socket) => {}
                 Err(Errno::EINTR) => {}
                 Err(errno) => {
                     all_sent = false;
@@ -238,12 +232,6 @@ fn same_hop(one: &Hop, other: &Hop) -> bool {
     one.socket == other.socket && one.to == other.to
 }
 
-/// Waits briefly for a full socket to become writable. Returns `false` on timeout.
-fn wait_writable(socket: &QueueSocket) -> bool {
-    let mut fds = [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)];
-    matches!(poll(&mut fds, PollTimeout::from(WRITE_TIMEOUT_MS)), Ok(1..))
-}
-
 /// The outbox size in bytes, which exceeds the sealed size of the largest GSO frame.
 const CAPACITY: usize = 256 << 10;
 
@@ -251,9 +239,6 @@ const CAPACITY: usize = 256 << 10;
 const FLUSH_THRESHOLD: usize = 64 << 10;
 
 const MAX_RUNS: usize = 256;
-
-/// The time in milliseconds to wait for a full socket before packets are dropped.
-const WRITE_TIMEOUT_MS: u8 = 2;
 
 #[cfg(test)]
 mod tests {

@@ -1,0 +1,185 @@
+//! Keeps the tunnel from filling the queue of the host's uplink.
+//!
+//! The kernel lets each local TCP connection have only a few packets in an interface's queue. It
+//! cannot do that for a container's connection, because the TAP takes each packet at once. An
+//! upload would thus fill the queue, and all of the host's traffic would wait behind it.
+//!
+//! The tunnel therefore drops frames, as a router with a short queue does, and TCP slows down. The
+//! limit is in bytes, so a quiet flow's small frame still fits when an upload's large one does not.
+//! A smaller socket buffer would drop both alike, and the probes too.
+
+use std::{
+    io,
+    time::{Duration, Instant},
+};
+
+/// The bytes that one socket has sent and that have not left the host yet, as one worker sees them.
+#[derive(Clone, Debug)]
+pub(super) struct Backlog {
+    /// An upper bound on the bytes that wait for the link.
+    waiting: usize,
+    /// The unsent bytes that do not wait for the link, such as probes that wait for a dead peer's
+    /// MAC address.
+    stuck: usize,
+    last_short: Instant,
+    last_admitted: Instant,
+}
+
+impl Backlog {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { waiting: 0, stuck: 0, last_short: now, last_admitted: now }
+    }
+
+    /// Returns whether a frame of `len` bytes may be sent. `unsent` reads the socket's unsent bytes
+    /// from the kernel, and is called only if the backlog may be long.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error from `unsent`.
+    #[inline]
+    pub(super) fn admits(
+        &mut self,
+        now: Instant,
+        len: usize,
+        unsent: impl FnOnce() -> io::Result<usize>,
+    ) -> io::Result<bool> {
+        if self.waiting >= SHORT {
+            self.measured(now, unsent()?);
+        }
+        if self.waiting < SHORT {
+            self.last_short = now;
+        }
+
+        // A burst that drains by itself delays nothing for long, and TCP's slow start needs it.
+        let limit = if now - self.last_short < BURST_TIME { BURST_LIMIT } else { LIMIT };
+        let with_frame = self.waiting + charge(len);
+        let is_admitted = with_frame <= limit;
+        if is_admitted {
+            self.waiting = with_frame;
+            self.last_admitted = now;
+        }
+        Ok(is_admitted)
+    }
+
+    fn measured(&mut self, now: Instant, unsent: usize) {
+        let had_time_to_drain = now - self.last_admitted >= DRAIN_TIME;
+        self.stuck = if had_time_to_drain { unsent } else { self.stuck.min(unsent) };
+        self.waiting = unsent - self.stuck;
+    }
+}
+
+/// Returns the most that the kernel charges to a socket for the packets of a frame, which includes
+/// its own bookkeeping.
+fn charge(len: usize) -> usize {
+    2 * len + 1024
+}
+
+/// The backlog in bytes below which the link keeps up.
+const SHORT: usize = 64 << 10;
+
+/// The limit in bytes of a lasting backlog. A few TCP connections on a plain network queue as much.
+const LIMIT: usize = 320 << 10;
+
+/// The limit in bytes during a burst. It is far below the socket's buffer, so probes always fit.
+const BURST_LIMIT: usize = 4 << 20;
+
+/// The duration of the longest burst, which is about the round trip of a long path.
+const BURST_TIME: Duration = Duration::from_millis(100);
+
+/// The time without new frames after which the remaining bytes count as stuck.
+const DRAIN_TIME: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A socket in front of a link, in steps of one millisecond.
+    struct Uplink {
+        backlog: Backlog,
+        now: Instant,
+        bytes_per_millisecond: usize,
+        queued: usize,
+        stuck: usize,
+        readings: usize,
+    }
+
+    impl Uplink {
+        fn new(megabits: usize) -> Self {
+            let now = Instant::now();
+            let backlog = Backlog::new(now);
+            let bytes_per_millisecond = megabits * 125;
+            Self { backlog, now, bytes_per_millisecond, queued: 0, stuck: 0, readings: 0 }
+        }
+
+        fn send(&mut self, len: usize) -> bool {
+            let unsent = || {
+                self.readings += 1;
+                Ok(self.queued + self.stuck)
+            };
+            let is_admitted = self.backlog.admits(self.now, len, unsent).unwrap();
+            if is_admitted {
+                self.queued += len;
+            }
+            is_admitted
+        }
+
+        fn tick(&mut self) {
+            self.now += Duration::from_millis(1);
+            self.queued = self.queued.saturating_sub(self.bytes_per_millisecond);
+        }
+
+        /// Offers a large frame in every millisecond, and returns how many were admitted.
+        fn upload(&mut self, milliseconds: usize) -> usize {
+            let mut admitted = 0;
+            for _ in 0..milliseconds {
+                admitted += usize::from(self.send(LARGE));
+                self.tick();
+            }
+            admitted
+        }
+    }
+
+    const LARGE: usize = 64_000;
+
+    #[test]
+    fn overload_keeps_the_queue_short_and_the_link_busy() {
+        let mut uplink = Uplink::new(100);
+        uplink.upload(1000);
+
+        for _ in 0..1000 {
+            uplink.upload(1);
+            assert!((1..LIMIT).contains(&uplink.queued), "{}", uplink.queued);
+            assert!(uplink.send(1400), "a quiet flow must not lose frames");
+        }
+    }
+
+    #[test]
+    fn bursts_that_drain_lose_nothing() {
+        let mut uplink = Uplink::new(1000);
+        for _ in 0..10 {
+            assert!((0..50).all(|_| uplink.send(LARGE)));
+            (0..80).for_each(|_| uplink.tick());
+        }
+    }
+
+    #[test]
+    fn stuck_packets_do_not_block_a_free_link() {
+        let mut uplink = Uplink::new(1000);
+        uplink.upload(100);
+        uplink.stuck = 2 * LIMIT;
+
+        uplink.upload(1000);
+
+        assert_eq!(uplink.upload(1000), 1000);
+    }
+
+    #[test]
+    fn small_frames_rarely_cost_a_reading() {
+        let mut uplink = Uplink::new(100);
+        for _ in 0..1000 {
+            assert!(uplink.send(100));
+            uplink.tick();
+        }
+        assert!(uplink.readings < 20, "{}", uplink.readings);
+    }
+}

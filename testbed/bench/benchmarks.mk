@@ -2,7 +2,7 @@
 
 BENCH = target/release/weft-bench
 
-bench: deps engine-deps web-deps name-deps bench-deps bench-build ## Run the main benchmarks; the table and chart go to target/bench
+bench: deps application-deps name-deps bench-deps bench-build ## Run the main benchmarks; the table and chart go to target/bench
 	$(BENCH) bench
 
 bench-agent: deps bench-build ## Measure an agent's CPU, memory and traffic when idle, in large clusters and after churn; HOSTS=25,100,240 selects sizes
@@ -10,6 +10,9 @@ bench-agent: deps bench-build ## Measure an agent's CPU, memory and traffic when
 	previous=$$(testbed/programs/build-release $(PREVIOUS_RELEASE) --release) && \
 	$(BENCH) bench-scale --previous $$previous $(if $(HOSTS),--hosts $(HOSTS))
 	$(BENCH) bench-churn
+
+bench-apps: deps application-deps bench-deps bench-build ## Compare nginx and Redis behind encrypted networks and other tunnels
+	$(BENCH) bench-apps $(BENCH_OPTIONS)
 
 bench-changes: deps bench-build ## Compare the CPU time of a change in a small and a large cluster
 	$(BENCH) bench-changes
@@ -68,6 +71,6 @@ bench-build: rust
 	$(CARGO) build --release --workspace --bins
 	$(CARGO) build --release -p weft-dns -p weft-replication --example bench --example scale
 
-.PHONY: bench bench-deploy bench-agent bench-changes bench-converge bench-dns bench-docker bench-docker-api bench-goodput
+.PHONY: bench bench-deploy bench-agent bench-apps bench-changes bench-converge bench-dns bench-docker bench-docker-api bench-goodput
 .PHONY: bench-ingress bench-latency bench-outages bench-paths bench-plain bench-policy bench-sealed
 .PHONY: bench-deps bench-build

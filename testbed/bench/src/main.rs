@@ -35,6 +35,7 @@ use self::report::Figure;
 enum Command {
     Bench(all::Options),
     BenchAgent(agent::Options),
+    BenchApps(sealed::apps::Options),
     /// Compare the CPU time of one change in a small and a large cluster
     BenchChanges,
     BenchChurn(agent::churn::Options),
@@ -60,6 +61,7 @@ fn main() -> ExitCode {
     let done = match Command::parse() {
         Command::Bench(options) => all::run(&options),
         Command::BenchAgent(options) => agent::run(&options),
+        Command::BenchApps(options) => sealed::apps::run(&options),
         Command::BenchChanges => changes::run(),
         Command::BenchChurn(options) => agent::churn::run(&options),
         Command::BenchConverge => converge::run(),

@@ -1,5 +1,6 @@
 //! Benchmark of encrypted networks against other tunnels, interleaved in one run on one topology.
 
+pub(crate) mod apps;
 pub(crate) mod latency;
 mod summary;
 mod contender;

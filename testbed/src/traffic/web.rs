@@ -11,6 +11,9 @@ pub struct WebServer {
 }
 
 impl WebServer {
+    /// The sizes of the files that the server also has, each at `/pages/SIZE`.
+    pub const PAGE_BYTES: [usize; 2] = [600, 30_000];
+
     /// Starts the server with one process.
     ///
     /// # Errors
@@ -46,7 +49,12 @@ impl WebServer {
 fn start_nginx(container: &Container, number: u16) -> anyhow::Result<Daemon> {
     let (host, name) = (container.host(), container.name());
     let dir = host.dir().join(format!("{name}.nginx{number}"));
-    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let pages = dir.join("pages");
+    fs::create_dir_all(&pages).with_context(|| format!("cannot create {}", pages.display()))?;
+    for bytes in WebServer::PAGE_BYTES {
+        fs::write(pages.join(bytes.to_string()), vec![b'x'; bytes])?;
+    }
+
     let dir = dir.display().to_string();
     let config = format!("{dir}/nginx.conf");
     fs::write(&config, CONFIG.replace("DIR", &dir).replace("NAME", name))?;
@@ -88,7 +96,7 @@ pub struct Served {
 }
 
 impl Requests {
-    /// Runs wrk against `http://TARGET/` for `seconds`.
+    /// Runs wrk against `http://TARGET` for `seconds`.
     ///
     /// # Errors
     ///
@@ -103,7 +111,7 @@ impl Requests {
         let Pressure { connections, threads } = pressure;
         let (threads, connections) = (threads.to_string(), connections.to_string());
         let seconds = format!("{seconds}s");
-        let url = format!("http://{target}/");
+        let url = format!("http://{target}");
         let mut argv = vec![
             "wrk",
             "--latency",
@@ -179,6 +187,7 @@ http {
   server {
     listen 80 backlog=4096 reuseport;
     listen [::]:80 backlog=4096 reuseport;
+    location /pages/ { root DIR; }
     location / { return 200 \"NAME\\n\"; }
   }
 }

@@ -27,6 +27,8 @@ fn routed_connection_counts_as_one_to_the_forwarder() {
             host.enforce(&net, NetworkPolicy::default()).await;
         }
         // The forwarder has the LAN's addresses itself, which looks the same from the network.
+        // It must not use them in ARP requests, which the network would drop as spoofed.
+        run(&server, "sysctl -w net.ipv4.conf.all.arp_announce=2");
         let lan = LAN.map(|ip| ip.parse::<IpAddr>().unwrap());
         for (ip, router) in lan.into_iter().zip(net.ips(2)) {
             run(&server, &format!("ip link set lo up; ip addr add {ip} dev lo"));

@@ -128,6 +128,8 @@ impl Site {
 
         let (db, _) = start(1, "db", "app", "")?;
         let (forwarder, vpn) = start(2, "vpn", "app", "--label weft.forward=true")?;
+        // Keep the address out of ARP requests, which the network would drop as spoofed.
+        forwarder.sh("sysctl -w net.ipv4.conf.all.arp_announce=2")?;
         forwarder.sh(&format!("ip link set lo up; ip address add {LAN} dev lo"))?;
         db.sh(&format!("ip route add {LAN} via {vpn}"))?;
         let exposure = two.weft_json(&format!("expose {site}-app"))?;

@@ -24,7 +24,6 @@ mod plan;
 mod facts;
 
 use std::{
-    collections::BTreeSet,
     fs::File,
     io::Write as _,
     os::unix::fs::OpenOptionsExt as _,
@@ -43,9 +42,9 @@ use weft_terminal::{
 };
 
 use self::{
-    apply::{Execution, Outcome},
+    apply::Execution,
     connections::wait_for_locks,
-    facts::{Facts, Options, records::Item},
+    facts::{Facts, Options},
     logins::Logins,
     observe::Inquiry,
     plan::{
@@ -112,40 +111,14 @@ pub(super) struct Deploy {
 impl Deploy {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         interrupt::watch();
-
-        // A project file turns into data if its service writes to it while it stops. The move then
-        // needs a new plan.
-        let mut written = BTreeSet::new();
-        loop {
-            match wait_for_locks(self.timeout, async || self.attempt(agent, &written, out).await)
-                .await?
-            {
-                Outcome::Deployed => return Ok(()),
-                Outcome::BecameData(item) => {
-                    output::report(format_args!(
-                        "a service has written to {item}, so it must move as data"
-                    ));
-                    written.insert(item);
-                }
-            }
-        }
+        wait_for_locks(self.timeout, async || self.attempt(agent, out).await).await
     }
 
-    /// Observes, plans and applies one deployment. The paths in `written` count as data.
-    async fn attempt(
-        &self,
-        agent: &Client,
-        written: &BTreeSet<Item>,
-        out: &mut Output<'_>,
-    ) -> anyhow::Result<Outcome> {
+    /// Observes, plans and applies one deployment.
+    async fn attempt(&self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let program = Program::find(self.project_options.clone())?;
-        let inquiry = Inquiry {
-            agent,
-            options: self.options(&program),
-            program,
-            logins: &self.logins,
-            written,
-        };
+        let inquiry =
+            Inquiry { agent, options: self.options(&program), program, logins: &self.logins };
         let (facts, connections) = observe::observe(inquiry).await?;
         if let Some(path) = &self.record_facts {
             record(&facts, path).with_context(|| format!("cannot write {}", path.display()))?;
@@ -167,9 +140,7 @@ impl Deploy {
             let execution = Execution { agent, timeout: self.timeout, consent: &consent };
             let outcome = apply::apply(&deployment, &connections, &execution).await;
             index::save(&facts.fleet.workspace.project);
-            if let outcome @ Outcome::BecameData(_) = outcome? {
-                return Ok(outcome);
-            }
+            outcome?;
         }
 
         if !facts.fleet.unreachable.is_empty() {
@@ -179,7 +150,7 @@ impl Deploy {
         out.show(&summary, |out| {
             writeln!(out, "{result} project {}.", facts.fleet.workspace.project)
         })?;
-        Ok(Outcome::Deployed)
+        Ok(())
     }
 
     fn options(&self, program: &Program) -> Options {
@@ -193,6 +164,7 @@ impl Deploy {
             is_dry_run: self.dry_run,
             deploy_command: suggested(command!("weft compose deploy")),
             restart_command: suggested(command!("weft compose restart")),
+            down_command: suggested(command!("weft compose down")),
             compose_command: program.plain_command().to_string(),
         }
     }

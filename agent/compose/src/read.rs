@@ -9,6 +9,7 @@ mod docker;
 pub(super) mod hosts;
 pub(super) mod mounts;
 pub(super) mod git;
+pub(super) mod declarations;
 pub(crate) use weft_executor::paths;
 pub(super) mod program;
 pub(super) mod project;

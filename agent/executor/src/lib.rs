@@ -9,6 +9,8 @@ mod operations;
 mod connection;
 pub mod protocol;
 pub mod compose_output;
+pub mod compose_plugin;
+pub mod ancestors;
 pub mod tree;
 pub mod index;
 pub mod cache;

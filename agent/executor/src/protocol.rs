@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The number of this protocol. A host's own weft is used only if it has the same number, so raise it
 /// whenever a released message, frame or operation changes.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// A request with a known type of response.
 pub trait Call: Into<Request> {
@@ -98,6 +98,7 @@ requests! {
     files::RemoveFiles -> (),
     files::CreateDirectory -> (),
     files::DescribeFiles -> Option<files::Description>,
+    files::ListFiles -> crate::paths::Paths,
     files::ChecksumRecord -> String,
     files::PatchRecord -> bool,
     files::SaveIndex -> (),
@@ -109,6 +110,7 @@ requests! {
     images::PullImage -> images::Image,
     images::ProveImage -> Result<images::Image, String>,
     images::TagImage -> (),
+    images::UntagImage -> bool,
     images::SaveImage -> (),
     images::LoadImage -> Result<images::Image, String>,
     images::BuildInPlace -> (),

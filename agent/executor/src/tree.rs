@@ -5,14 +5,13 @@ use std::{
     fmt,
     fs::{self, Metadata},
     io,
-    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use anyhow::Context as _;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::{index::checksum, paths::text};
 
@@ -152,15 +151,6 @@ impl Content {
     /// Returns whether a [version](Entry::version) has this content, with any mode.
     pub fn is_in(&self, version: &str) -> bool {
         version.split_once(' ').is_some_and(|(_, content)| content == self.to_string())
-    }
-
-    /// Returns the checksum that Git's version of an equal file or link has.
-    pub fn checksum(&self) -> Option<String> {
-        match self {
-            Self::Directory => None,
-            Self::File(checksum) => Some(checksum.clone()),
-            Self::Link(target) => Some(hex::encode(Sha256::digest(target.as_os_str().as_bytes()))),
-        }
     }
 }
 

@@ -60,6 +60,8 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
 
     fs::write(site.given.join("cluster.backup"), site.sh(1, "cat cluster.backup")? + "\n")?;
     fs::write(site.given.join("news.sql"), site.sh(1, "cat ~/news.sql")? + "\n")?;
+    let directory = site.sh(1, "tar -c --exclude 'compose.override*' news | base64")?;
+    fs::write(site.given.join("news.backup"), directory)?;
     site.power_off(1)?;
     site.provision(4)?;
     site.sh(4, FIREWALLD)?;
@@ -69,7 +71,7 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
         site.sh(4, "[ $(weft node ls | grep -c alive) = 3 ]")
     })?;
     follow(&site, remove_first)?;
-    site.sh(4, "scp -r h2:news .")?;
+    site.sh(4, "base64 -d news.backup | tar -x")?;
     follow(&site, start)?;
     follow(&site, &block_with(MONITORING, "scp -r")?)?;
     monitor_again(&site, 4)?;

@@ -19,6 +19,7 @@ pub(super) mod session;
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use weft_terminal::interrupt::{self, Shield};
 
 use self::{
@@ -29,17 +30,9 @@ use self::{
 use super::{
     agent::Agent,
     connections::Connections,
-    facts::records::Item,
     plan::{deployment::Deployment, hazards::Hazard},
-    progress::note,
+    progress::{failed, note},
 };
-
-pub(crate) enum Outcome {
-    Deployed,
-    /// A service has written to this project file while it stopped. It runs on its old host again, and
-    /// the path must move as data.
-    BecameData(Item),
-}
 
 /// The settings of a deployment that do not affect its plan.
 pub(crate) struct Execution<'a> {
@@ -54,7 +47,7 @@ pub(crate) async fn apply(
     deployment: &Deployment<'_>,
     connections: &Connections,
     execution: &Execution<'_>,
-) -> anyhow::Result<Outcome> {
+) -> anyhow::Result<()> {
     let release = &deployment.release;
     let mut session = Session::new(&release.facts.fleet, connections);
     let result = take_steps(deployment, &mut session, execution).await;
@@ -79,14 +72,12 @@ async fn take_steps(
     deployment: &Deployment<'_>,
     session: &mut Session<'_>,
     execution: &Execution<'_>,
-) -> anyhow::Result<Outcome> {
+) -> anyhow::Result<()> {
     drain::undo_all(execution.agent, session).await;
     records::begin(deployment, session)?;
     let staging = preparation::prepare(deployment, session, execution.consent)?;
 
-    if let Some(item) = moves::transfer(deployment, session)? {
-        return Ok(Outcome::BecameData(item));
-    }
+    moves::transfer(deployment, session)?;
     switch::switch(deployment, session)?;
 
     // Record the new volumes even if a service fails to start, because the services that did start
@@ -100,10 +91,15 @@ async fn take_steps(
     let recorded = records::record_containers(deployment, session);
     result.and(recorded)?;
 
+    // Untag only after a success, so that a series of broken releases cannot displace the last good one.
+    session.on_each(|host| {
+        images::kept::untag_surplus(deployment.release.facts, host)
+            .with_context(|| failed(&host.name, "removing old builds"))
+    })?;
     if session.fleet.unreachable.is_empty() {
         records::finish(deployment, session)?;
     }
-    Ok(Outcome::Deployed)
+    Ok(())
 }
 
 /// Runs the plan's units, and gives each host the rest of the release once they all work.

@@ -9,6 +9,7 @@
 pub(super) mod loader;
 mod dry_run;
 mod firewall;
+mod release;
 pub(super) mod mounts;
 mod images;
 mod files;
@@ -18,17 +19,12 @@ mod inputs;
 mod mirror;
 mod accounts;
 mod data;
-mod user_mounts;
-pub(super) mod classes;
-mod configuration;
-mod origin;
+mod environment;
 pub(super) mod observer;
 pub(super) mod hosts;
 pub(super) mod remote_files;
 mod source;
 pub(super) mod workspace;
-
-use std::collections::BTreeSet;
 
 use time::{OffsetDateTime, macros::format_description};
 use weft_api::client::Client;
@@ -42,12 +38,13 @@ use super::{
     agent::Agent,
     connections::{Access, Connections, Login},
     facts::{
-        Facts, Options, files::FileFacts, host::Readings, recipes::Recipes, records::Item,
-        source::Source, workspace::Workspace,
+        Facts, Options, data::UserMount, files::FileFacts, host::Readings, recipes::Recipes,
+        records::ReleaseRecord, source::Source, workspace::Workspace,
     },
     logins::Logins,
     plan::{
-        data::{DataPlan, survey},
+        data::{DataPlan, classes::Classes, survey},
+        files::refuse_copy,
         guards, hazards,
         overrides::Overrides,
         placement,
@@ -64,30 +61,30 @@ pub(crate) struct Inquiry<'a> {
     pub(crate) program: Program,
     pub(crate) logins: &'a Logins,
     pub(crate) options: Options,
-    /// The paths that an earlier attempt has found to be data.
-    pub(crate) written: &'a BTreeSet<Item>,
 }
 
 /// The part of an observation that needs no login.
-pub(crate) struct LocalFacts<'a> {
+pub(crate) struct LocalFacts {
     /// The time at which the observation began.
     pub(crate) now: OffsetDateTime,
     pub(crate) options: Options,
     pub(crate) source: Source,
+    pub(crate) user_mounts: Vec<UserMount>,
     pub(crate) workspace: Workspace,
     pub(crate) git: Option<Git>,
-    pub(crate) written: &'a BTreeSet<Item>,
 }
 
 /// Returns the facts, and the logins that hold the hosts' locks.
 pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Connections)> {
-    let Inquiry { agent, mut program, logins, options, written } = inquiry;
+    let Inquiry { agent, mut program, logins, options } = inquiry;
     let now = OffsetDateTime::now_utc();
     let activities = Activities::start();
 
     activities.begin("reading the project");
     let files = source::find_files(&mut program)?;
-    let source = source::read(agent, &program, &files).await?;
+    let project = program.project()?;
+    let user_mounts = environment::check(&program, &project)?;
+    let source = source::read(agent, &program, &files, project).await?;
     Scope::new(&source.project, &options.services)?;
     let workspace = workspace::read(&program, &files, &source.project)?;
     let git = Git::open(&workspace.directory)?;
@@ -96,25 +93,30 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
     logins.check(&source.state.hosts)?;
     let access = Access { logins, nodes: agent.nodes().await?, project: workspace.project.clone() };
     let compose = Compose { agent, program: &program, files: &files, with_settings: None };
-    let local = LocalFacts { now, options, source, workspace, git, written };
+    let local = LocalFacts { now, options, source, user_mounts, workspace, git };
     observe_hosts(local, compose, &access, agent, &activities).await
 }
 
 /// Logs in to the hosts, and reads the rest of the facts.
 pub(crate) async fn observe_hosts(
-    local: LocalFacts<'_>,
+    local: LocalFacts,
     mut loader: impl Loader,
     access: &dyn Login,
     agent: &dyn Agent,
     activities: &Activities,
 ) -> anyhow::Result<(Facts, Connections)> {
-    let LocalFacts { now, options, mut source, workspace, git, written } = local;
+    let LocalFacts { now, options, mut source, user_mounts, workspace, git } = local;
     let members = &source.state.hosts;
     let mut connections = Connections::default();
     let mut fleet = hosts::connect_here(access, members, workspace, &mut connections)?;
+    if git.is_none() {
+        refuse_copy(fleet.local())?;
+    }
 
     placement::enable_named(&mut source.state.disabled, &options, fleet.local());
     let layout = source.layout();
+    // A faulty declaration can tie services, so report it before the placement does.
+    Classes::new(&layout, &fleet.workspace)?;
     let placement = placement::place(&layout, &source.earlier, &options, fleet.local())?;
     let review = loader.review(&placement).await?;
 
@@ -125,25 +127,28 @@ pub(crate) async fn observe_hosts(
     hosts::connect(access, members, &involved, &mut fleet, &mut connections)?;
     guards::check_versions(&fleet)?;
     guards::check_unreachable(&placement, &fleet)?;
+    guards::check_placements(&placement, &fleet)?;
+
+    // Load the views first, because a file that Compose reads is never data.
+    activities.begin("reading each host's configuration");
+    remote_files::describe_hosts(&mut fleet, &connections)?;
+    let mut views = loader.views(&Observer::new(&fleet, git.as_ref(), &connections))?;
+    fleet.workspace.inputs.clone_from(&views.local.inputs);
 
     activities.begin("locating the data");
-    let locator = data::Locator {
-        placement: &placement,
-        git: git.as_ref(),
-        written,
-        is_dry_run: options.is_dry_run,
-    };
+    let locator =
+        data::Locator { placement: &placement, git: git.as_ref(), is_dry_run: options.is_dry_run };
     let mut data = locator.locate(&mut fleet, &connections)?;
     // If some data is not located yet, search the other hosts that may have it.
     let holders = survey::possible_holders(&placement, &survey::survey(&placement, &fleet, &data)?);
     if hosts::connect(access, members, &holders, &mut fleet, &mut connections)? {
+        guards::check_placements(&placement, &fleet)?;
+        remote_files::describe_hosts(&mut fleet, &connections)?;
+        views = loader.views(&Observer::new(&fleet, git.as_ref(), &connections))?;
         data = locator.locate(&mut fleet, &connections)?;
     }
-    guards::check_placements(&placement, &fleet)?;
-    data.user_mounts = loader.user_mounts(&source.project)?;
+    data.user_mounts = user_mounts;
 
-    activities.begin("reading each host's configuration");
-    let views = loader.views(&Observer::new(&fleet, git.as_ref(), &connections))?;
     let time = now.format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
     let mut facts = Facts {
         id: format!("{time}-{:04x}", rand::random::<u16>()),
@@ -155,9 +160,12 @@ pub(crate) async fn observe_hosts(
         data,
         recipes: Recipes::default(),
         files: FileFacts::default(),
+        release: ReleaseRecord::default(),
+        ancestry: None,
         fleet,
         source,
     };
+    release::read(&mut facts, git.as_ref())?;
     observe_release(&mut facts, git.as_ref(), &connections, activities)?;
     Ok((facts, connections))
 }
@@ -181,7 +189,6 @@ fn observe_release(
     activities.begin("comparing the files");
     facts.files = files::read(facts, &placement, &data, &observer)?;
     facts.files.mounted = mounts::read_directory(facts, &placement, &data, git)?;
-    data::add_diverging_hosts(&mut facts.data, &data, &observer)?;
 
     activities.begin("inspecting the images");
     let readings =

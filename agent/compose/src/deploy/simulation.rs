@@ -35,6 +35,7 @@ use self::{
 
 const SEEDS: Range<u64> = 0..100;
 const EXHAUSTIVE_SEEDS: Range<u64> = 0..2;
+const SURPRISE_SEEDS: Range<u64> = 0..8;
 const VARIABLE: &str = "WEFT_DEPLOY_SEEDS";
 
 type Generator = fn(&mut StdRng) -> Definition;
@@ -55,6 +56,36 @@ fn every_step_of_a_move_can_be_interrupted() {
     );
 
     expect_interrupted(&coverage, DIRECTORY_KINDS);
+}
+
+#[test]
+fn release_is_staged_although_the_override_is_written() {
+    run_seeds(SURPRISE_SEEDS, Definition::with_mounted_file, Scenario::break_file_with_override);
+}
+
+#[test]
+fn worker_that_exits_stops_the_release() {
+    run_seeds(SURPRISE_SEEDS, Definition::random, Scenario::end_worker);
+}
+
+#[test]
+fn late_crash_fails_the_command() {
+    run_seeds(SURPRISE_SEEDS, Definition::random, Scenario::crash_late);
+}
+
+#[test]
+fn edit_on_a_host_hides_no_change() {
+    run_seeds(SURPRISE_SEEDS, Definition::with_mounted_file, Scenario::edit_on_host);
+}
+
+#[test]
+fn declared_files_reach_every_replica() {
+    run_seeds(SURPRISE_SEEDS, Definition::with_writable_files, Scenario::declare_files);
+}
+
+#[test]
+fn earlier_release_needs_no_build_or_transfer() {
+    run_seeds(SURPRISE_SEEDS, Definition::with_build, Scenario::go_back);
 }
 
 /// Checks that the default seeds have interrupted a step of each of `kinds`.

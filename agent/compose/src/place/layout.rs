@@ -26,7 +26,7 @@ pub(crate) struct Layout<'a> {
     pub(crate) earlier: &'a str,
     /// The keys of the networks whose driver changes.
     pub(crate) converted: BTreeSet<&'a str>,
-    /// The writable files that services share without needing the same host, such as a script.
+    /// The writable paths that services share without needing the same host, such as a script.
     pub(crate) untying_files: BTreeSet<&'a str>,
     /// Whether the generated file encrypts new networks, unless the project says otherwise.
     pub(crate) encrypts_new: bool,
@@ -146,19 +146,21 @@ impl<'a> Layout<'a> {
         names
     }
 
-    /// Returns the writable single files that Git has, or had when their services were separated.
+    /// Returns the paths that are declared as files, and the single files whose services are already
+    /// on different hosts.
     fn project_files(&self) -> BTreeSet<&'a str> {
         let separated = Record::parse(self.earlier).map_or_default(|record| record.shared_files);
         let writable = self.project.writable_paths();
 
-        let mut files = BTreeSet::new();
+        let mut files: BTreeSet<_> =
+            self.state.declared_files.iter().map(String::as_str).collect_tree();
         for mount in self.project.services.values().flat_map(Service::writable_mounts) {
             let source = &mount.source;
-            let is_project_file = self.state.committed_files.contains(source)
-                || (self.state.files.contains(source) && separated.contains(&mount.target));
+            let is_separated =
+                self.state.files.contains(source) && separated.contains(&mount.target);
             let is_in_writable_directory =
                 writable.iter().any(|path| path != source && Path::new(source).starts_with(path));
-            if is_project_file && !is_in_writable_directory {
+            if is_separated && !is_in_writable_directory {
                 files.insert(source.as_str());
             }
         }

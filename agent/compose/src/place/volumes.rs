@@ -1,12 +1,5 @@
 //! Finds the data that a service keeps on its host. Performs no I/O.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-};
-
-use weft_model::CollectTree as _;
-
 use super::layout::Layout;
 use crate::read::{
     hosts::Host,
@@ -33,20 +26,6 @@ pub(crate) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a str> {
         }
     }
     sources
-}
-
-/// Returns the paths below `directory` that services can write, relative to it. A copy of the
-/// directory must omit them, or it would overwrite another host's data.
-pub(crate) fn exclusions(layout: &Layout<'_>, directory: &Path) -> BTreeSet<PathBuf> {
-    let writable = layout.project.writable_paths().into_iter();
-    writable.flat_map(|path| names_below(layout, path, directory)).collect_tree()
-}
-
-/// Returns the names of a mounted path that are below `directory`, relative to it. A path can have
-/// several names because of symbolic links.
-fn names_below(layout: &Layout<'_>, path: &str, directory: &Path) -> Vec<PathBuf> {
-    let names = layout.state.names_of(path).filter(|name| *name != directory);
-    names.filter_map(|name| name.strip_prefix(directory).ok()).map(Path::to_owned).collect()
 }
 
 /// Returns whether one of a service's named volumes may have content on `host`.

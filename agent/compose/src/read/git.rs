@@ -3,6 +3,7 @@
 //! Git does every comparison itself, because a clean file can differ from the stored one through
 //! line endings or a filter such as LFS. The files of a submodule count like any others.
 
+pub(crate) mod history;
 mod repository;
 #[cfg(test)]
 mod tests;
@@ -98,21 +99,13 @@ impl Git {
         Ok(clean)
     }
 
-    /// Returns the SHA-256 checksum that a tracked `file` has in a clean checkout. For a symbolic
-    /// link, that is the checksum of its target's name. This reads Git's version.
-    pub(crate) fn checksum(&self, file: &Path) -> anyhow::Result<Option<String>> {
-        let entry = self.files.get(file).filter(|entry| !entry.is_submodule());
-        entry.map(|entry| self.repositories[self.top_of(file)].checksum(entry)).transpose()
-    }
-
-    /// Returns the files at or below `path` that Git neither tracks nor ignores.
-    pub(crate) fn untracked(&self, path: &Path) -> anyhow::Result<Paths> {
-        let mut files = Paths::default();
+    /// Returns the existing paths that Git ignores. A directory can stand for its content.
+    pub(crate) fn ignored(&self) -> anyhow::Result<Paths> {
+        let mut paths = Paths::default();
         for (top, repository) in &self.repositories {
-            files.extend(below(top, &repository.untracked()?));
+            paths.extend(below(top, &repository.ignored()?));
         }
-        files.retain(|file| file.starts_with(path));
-        Ok(files)
+        Ok(paths)
     }
 
     /// Returns those of `paths` that Git would ignore. They need not exist. Git cannot look below a
@@ -171,16 +164,6 @@ impl Git {
 struct Unknown<'a> {
     file: &'a PathBuf,
     sighting: Sighting,
-}
-
-/// Returns whether Git confirms that the regular file at the absolute `path` has its version.
-pub(crate) fn is_committed(path: &Path) -> bool {
-    let compare = || {
-        let git = Git::open(path.parent()?).ok()??;
-        let name = dotted(path.file_name()?);
-        Some(git.clean_files(&name).ok()?.contains(&name))
-    };
-    compare().unwrap_or(false)
 }
 
 fn below(top: &Path, paths: &Paths) -> impl Iterator<Item = PathBuf> {

@@ -26,8 +26,8 @@ use weft_model::{ClusterId, CollectTree as _};
 use weft_terminal::output;
 
 use super::{
+    declarations::{self, Declarations},
     docker::Docker,
-    git,
     hosts::{self, Host},
     program::Program,
     project::{Mount, Network, Project, Service, Volume},
@@ -61,8 +61,9 @@ pub(crate) struct HostState {
     pub(crate) directories: BTreeSet<String>,
     /// The mounted paths that are regular files.
     pub(crate) files: BTreeSet<String>,
-    /// Those of the files that are not empty, and have the content that Git has for them.
-    pub(crate) committed_files: BTreeSet<String>,
+    /// The mounted paths in which services can write only to what `x-weft` declares as files. The
+    /// fields `stored`, `directories` and `files` omit them.
+    pub(crate) declared_files: BTreeSet<String>,
     /// The mounted paths that are on network storage.
     pub(crate) shared_paths: BTreeSet<String>,
     /// The other names of each writable path, which result from following its symbolic links.
@@ -78,7 +79,8 @@ pub(crate) struct HostState {
 impl HostState {
     /// Reads as much of this host as possible, and prints a warning for each part that is missing.
     pub(crate) fn read_host(&mut self, program: &Program, project: &Project) {
-        if program.is_docker_stopped || self.read_docker(Docker::PLAIN, project).is_err() {
+        let mut read_docker = || self.read_docker(Docker::PLAIN, Docker::PLAIN.version()?, project);
+        if program.is_docker_stopped || read_docker().is_err() {
             output::warn(
                 "images, volumes and external networks are not checked, because Docker is not \
                  reachable",
@@ -105,14 +107,14 @@ impl HostState {
         state.read_cluster(agent).await?;
 
         ensure!(!program.is_docker_stopped, "Docker is not running on this host; start it");
-        Docker::for_deployment().and_then(|docker| state.read_docker(docker, project)).map_err(
-            |error| {
+        Docker::for_deployment()
+            .and_then(|(docker, version)| state.read_docker(docker, version, project))
+            .map_err(|error| {
                 anyhow!(
                     "cannot inspect this host's Docker: {error:#}; start it, and run this command \
                      as a user who can reach it"
                 )
-            },
-        )?;
+            })?;
 
         // Only a network that is new on weft takes the daemon's default address for ports.
         if let Err(error) = state.read_binding() {
@@ -254,28 +256,34 @@ impl HostState {
     }
 
     /// Reads the networks, volumes, containers and images from Docker.
-    fn read_docker(&mut self, docker: Docker, project: &Project) -> anyhow::Result<()> {
+    fn read_docker(
+        &mut self,
+        docker: Docker,
+        version: String,
+        project: &Project,
+    ) -> anyhow::Result<()> {
         let networks = docker.run(&["network", "ls", "--format", "{{.Name}} {{.Driver}}"])?;
-        self.docker_version = docker.version()?;
+        self.docker_version = version;
         self.stored.extend(docker.run(&["volume", "ls", "-q"])?.lines().map(Into::into));
 
         let filter = format!("label={PROJECT}={}", project.name);
-        for id in docker.run(&["ps", "-aq", "--filter", &filter])?.lines() {
-            // Skip a container that has been removed since the listing.
-            let Some(inspection) = docker.inspect("container", id)? else { continue };
-
+        let ids = docker.run(&["ps", "-aq", "--filter", &filter])?;
+        let containers = docker.inspect_all("container", &Vec::from_iter(ids.lines()))?;
+        // Skip a container that has been removed since the listing.
+        for inspection in containers.into_iter().flatten() {
             self.containers.push(ContainerInspect::decode(inspection, inspections::NEEDS)?);
         }
 
-        for name in project.service_names() {
-            if let Some(mut image) = docker.inspect("image", &project.image_of(name))? {
-                self.images.insert(name.to_owned(), image["Config"].take());
-            }
+        let tags: Vec<_> = project.service_names().map(|name| project.image_of(name)).collect();
+        let images =
+            docker.inspect_all("image", &Vec::from_iter(tags.iter().map(String::as_str)))?;
+        for (name, image) in project.service_names().zip(images) {
+            self.images.extend(image.map(|mut image| (name.to_owned(), image["Config"].take())));
         }
-        for Network { name, .. } in project.networks.values() {
-            if let Some(inspection) = docker.inspect("network", name)? {
-                self.docker_networks.insert(name.clone(), inspection);
-            }
+
+        let names: Vec<_> = project.networks.values().map(|network| &*network.name).collect();
+        for (name, inspection) in names.iter().zip(docker.inspect_all("network", &names)?) {
+            self.docker_networks.extend(inspection.map(|inspection| ((*name).into(), inspection)));
         }
 
         // Set `drivers` last, because other code takes `Some` to mean that Docker has responded to
@@ -294,10 +302,33 @@ impl HostState {
 
     /// Reads the parts that need neither the agent nor Docker.
     fn read_files(&mut self, program: &Program, project: &Project) -> anyhow::Result<()> {
+        if !project.document[declarations::KEY].is_null() {
+            let directory = program.directory()?.canonicalize()?;
+            self.add_declared_files(project, &directory);
+        }
         self.read_paths(project);
         self.has_public_ipv6 = has_public_ipv6().context("cannot list this host's addresses")?;
         self.disabled = program.disabled_services(project)?;
         Ok(())
+    }
+
+    /// Invalid declarations count as none, so that `ps` and `logs` still work. A deployment refuses
+    /// them.
+    pub(crate) fn add_declared_files(&mut self, project: &Project, directory: &Path) {
+        let Ok(declarations) = Declarations::read(project, directory) else { return };
+        let mut writable = project.writable_paths();
+        writable.retain(|path| !directory.starts_with(path));
+
+        let mounts = project.services.values().flat_map(|service| &service.volumes);
+        for mount in mounts.filter(|mount| mount.is_bind()) {
+            let above = writable.iter().filter(|path| Path::new(&mount.source).starts_with(path));
+            let mut names = above.map(|path| resolutions(Path::new(path))).peekable();
+            let is_declared = names.peek().is_some()
+                && names.all(|names| names.iter().any(|name| declarations.has_only_files(name)));
+            if is_declared {
+                self.declared_files.insert(mount.source.clone());
+            }
+        }
     }
 
     /// Classifies the mounted host paths by their storage and their content.
@@ -310,12 +341,18 @@ impl HostState {
         for path in binds.chain(devices) {
             if is_on_shared_storage(process, Path::new(path)) {
                 self.shared_paths.insert(path.clone());
-            } else if is_local_directory(process, Path::new(path)) {
+            } else if is_local_directory(process, Path::new(path))
+                && !self.declared_files.contains(path)
+            {
                 self.directories.insert(path.clone());
             }
         }
 
         for source in project.writable_paths() {
+            if self.declared_files.contains(source) {
+                continue;
+            }
+
             let path = Path::new(source);
             // Count an unreadable path as filled, because a database's directory is often readable
             // only by its owner.
@@ -324,9 +361,6 @@ impl HostState {
             }
             if path.is_file() && !self.shared_paths.contains(source) {
                 self.files.insert(source.into());
-                if self.stored.contains(source) && git::is_committed(path) {
-                    self.committed_files.insert(source.into());
-                }
             }
             self.resolved_paths.insert(source.into(), resolutions(path));
         }

@@ -12,7 +12,10 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde_json::{Map, Value, json};
-use weft_executor::compose_output::{is_json_failure, print_new_warnings};
+use weft_executor::{
+    compose_output::{is_json_failure, print_new_warnings},
+    compose_plugin::ComposePlugin,
+};
 use weft_model::CollectTree as _;
 use weft_shell::{ShellCommand, command};
 use weft_terminal::output;
@@ -38,6 +41,9 @@ const VARIABLES_PROBE: &str = r#"{name: probe, services: {probe: {image: probe, 
     list: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}"}}}}"#;
 /// A dummy project for reading the separator. Compose names its image `probe-probe` or `probe_probe`.
 const SEPARATOR_PROBE: &str = "{services: {probe: {build: .}}}";
+
+/// The name of an environment variable, and its value unless it is unset.
+pub(crate) type Variable<'a> = (&'a str, Option<&'a str>);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ProjectOptions {
@@ -104,8 +110,11 @@ impl Defaults {
 }
 
 /// An installed Compose, with the options that select a project.
+#[derive(Clone)]
 pub(crate) struct Program {
     pub(crate) words: &'static [&'static str],
+    /// The program to run in place of `words`.
+    plugin: Option<ComposePlugin>,
     pub(crate) version: String,
     pub(crate) project_options: ProjectOptions,
     /// The text to send to Compose's standard input, which it reads as the file `-`.
@@ -121,8 +130,10 @@ pub(crate) struct Program {
 impl Program {
     /// Finds the first supported Compose command. Reads standard input if that is one of the files.
     pub(crate) fn find(project_options: ProjectOptions) -> anyhow::Result<Self> {
+        let plugin = ComposePlugin::find();
         for words in COMMANDS {
-            let Some(version) = supported_version(words) else { continue };
+            let listed = plugin.as_ref().map(|plugin| plugin.version.clone());
+            let Some(version) = listed.or_else(|| supported_version(words)) else { continue };
 
             let input = if project_options.is_piped() {
                 io::read_to_string(io::stdin())?
@@ -133,6 +144,7 @@ impl Program {
                 env::var_os("DOCKER_HOST").is_none() && docker_awaits_activation();
             return Ok(Self {
                 words,
+                plugin,
                 version,
                 project_options,
                 input,
@@ -188,13 +200,7 @@ impl Program {
             return Ok(separator);
         }
 
-        let mut files = self.project_options.file.clone();
-        if files.is_empty() {
-            files = self.defaults()?.files;
-        }
-        let first = files.iter().find(|file| *file != Path::new("-"));
-        let directory = first.map_or_else(|| ".".into(), |file| file.with_file_name("."));
-
+        let directory = self.directory()?;
         let mut probe = self.merging(SEPARATOR_PROBE);
         probe.project_options.file = vec!["-".into()];
         probe.project_options.project_name = Some("probe".into());
@@ -207,10 +213,27 @@ impl Program {
         Ok(self.separator.get_or_init(|| separator.into()))
     }
 
+    /// Returns the project's directory, which can be relative.
+    pub(crate) fn directory(&self) -> anyhow::Result<PathBuf> {
+        let mut files = self.project_options.file.clone();
+        if files.is_empty() {
+            files = self.defaults()?.files;
+        }
+        let first = files.iter().find(|file| *file != Path::new("-"));
+        Ok(first.map_or_else(|| ".".into(), |file| file.with_file_name(".")))
+    }
+
     /// Returns the project as Compose reads it with other values of some environment `variables`.
-    pub(crate) fn project_with(&self, variables: &[(&str, &str)]) -> anyhow::Result<Project> {
-        self.parse_with(variables, &["--profile", "*", "config"])
-            .or_else(|_| self.parse_with(variables, &["config"]))
+    /// Prints no warnings, because the user has not chosen those values.
+    pub(crate) fn project_with(&self, variables: &[Variable<'_>]) -> anyhow::Result<Project> {
+        let quiet = Self { prints_warnings: false, ..self.clone() };
+        quiet
+            .parse_with(variables, &["--profile", "*", "config"])
+            .or_else(|_| quiet.parse_with(variables, &["config"]))
+    }
+
+    pub(crate) fn is_for_podman(&self) -> bool {
+        self.plugin.is_none() && has_only_podman()
     }
 
     pub(crate) fn is_piped(&self) -> bool {
@@ -223,16 +246,7 @@ impl Program {
         if !text.is_empty() {
             project_options.file.push("-".into());
         }
-        let version = self.version.clone();
-        let separator = self.separator.clone();
-        Self {
-            version,
-            project_options,
-            input: text.into(),
-            prints_warnings: false,
-            separator,
-            ..*self
-        }
+        Self { project_options, input: text.into(), prints_warnings: false, ..self.clone() }
     }
 
     /// Returns a program that reads the project `name` from a mirror of the file system, whose root
@@ -254,9 +268,7 @@ impl Program {
         // The mirror can have another `.env`, and therefore another separator.
         let separator =
             if root == Path::new("/") { self.separator.clone() } else { OnceLock::new() };
-        let version = self.version.clone();
-        let input = self.input.clone();
-        Ok(Self { version, project_options, input, prints_warnings: false, separator, ..*self })
+        Ok(Self { project_options, prints_warnings: false, separator, ..self.clone() })
     }
 
     /// Returns the values that the variables in `names` have for the project.
@@ -368,8 +380,12 @@ impl Program {
     }
 
     fn command(&self) -> Command {
-        let mut compose = Command::new(self.words[0]);
-        compose.args(&self.words[1..]);
+        let words = match &self.plugin {
+            Some(plugin) => &[plugin.path.as_str()],
+            None => self.words,
+        };
+        let mut compose = Command::new(words[0]);
+        compose.args(&words[1..]);
         if let Some(name) = &self.project_options.project_name {
             compose.args(["-p", name]);
         }
@@ -390,12 +406,17 @@ impl Program {
 
     fn parse_with(
         &self,
-        variables: &[(&str, &str)],
+        variables: &[Variable<'_>],
         arguments: &[&str],
     ) -> anyhow::Result<Project> {
         let print = |format: &str| {
             let mut command = self.command();
-            command.envs(variables.iter().copied());
+            for (name, value) in variables {
+                match value {
+                    Some(value) => command.env(name, value),
+                    None => command.env_remove(name),
+                };
+            }
             self.output(command, &[arguments, &["--format", format]].concat())
         };
 
@@ -432,7 +453,7 @@ pub(crate) fn release(version: &str) -> [u32; 3] {
 }
 
 /// Returns whether the engine is Podman, which can also provide the `docker` command.
-pub(crate) fn has_only_podman() -> bool {
+fn has_only_podman() -> bool {
     ["docker", "podman"]
         .into_iter()
         .find_map(|program| stdout(Command::new(program).arg("--version")))
@@ -459,7 +480,7 @@ fn docker_awaits_activation() -> bool {
 }
 
 /// Runs a command, and returns its standard output if it succeeds.
-pub(crate) fn stdout(command: &mut Command) -> Option<String> {
+fn stdout(command: &mut Command) -> Option<String> {
     let output = command.output().ok().filter(|output| output.status.success())?;
     String::from_utf8(output.stdout).ok()
 }

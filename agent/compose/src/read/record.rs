@@ -31,8 +31,8 @@ pub(crate) struct Record {
     pub(crate) foreign: Nodes,
     /// The services that started on several hosts because the override lacked them.
     pub(crate) undecided: BTreeSet<String>,
-    /// The mount points of the writable files that services on different hosts share, because Git
-    /// had the file when they were placed. A copy of the directory has no Git to ask.
+    /// The mount points of the writable files that services on different hosts share. Up to
+    /// 0.9.0, a committed file needed no declaration for that.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) shared_files: BTreeSet<String>,
 }

@@ -181,6 +181,11 @@ impl Operation for Attach {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         let place = Path::new(&self.place);
         let copy = Path::new(&self.copy);
+        crate::ancestors::create(
+            directories::parent_of(&mounts::resolve(place)?)?,
+            &self.parent_modes,
+        )?;
+
         match &self.aside {
             Some(aside) => places::attach_volume(step.host, place, copy, Path::new(aside)),
             None => places::attach(step.host, place, copy),

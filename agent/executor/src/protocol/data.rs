@@ -42,6 +42,9 @@ pub struct Probe {
     pub is_fixed: bool,
     pub free_bytes: u64,
     pub store: String,
+    /// The modes of the directories above the path, innermost first. Empty if its parent is missing.
+    #[serde(default)]
+    pub parent_modes: Vec<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -127,6 +130,8 @@ pub struct Attach {
     pub copy: String,
     /// For a new volume, the path that gets the files which its image has put there.
     pub aside: Option<String>,
+    /// The modes for the missing directories above the place, innermost first.
+    pub parent_modes: Vec<u32>,
 }
 
 /// Returns the number of the path's inode, and the time of its last change.

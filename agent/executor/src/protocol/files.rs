@@ -59,10 +59,12 @@ pub struct RemoveFiles {
     pub paths: Vec<String>,
 }
 
-/// Creates a directory and its parents, as the SSH user.
+/// Creates a directory and its parents, as the SSH user. Existing ones stay as they are.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct CreateDirectory {
     pub path: String,
+    /// The modes of `path` and of its ancestors, innermost first.
+    pub modes: Vec<u32>,
 }
 
 /// Describes those of `paths` that exist. A placeholder counts as missing.
@@ -75,17 +77,21 @@ pub struct DescribeFiles {
     /// The [checksum](versions_checksum) of the versions in the host's [`RECORD`]. If it is set, all
     /// recorded paths are described too.
     pub recorded: Option<String>,
-    /// The paths to search for any file that is not among those to describe.
-    pub searched: Paths,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Description {
     pub entries: Abridged,
-    /// The searched paths that have other files, or that a file server forbids to list.
-    pub with_other_files: Paths,
     /// The directory in which this host can set the project's files aside.
     pub store: String,
+}
+
+/// Lists the files and links at or below `paths`, apart from those in `skipped`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ListFiles {
+    pub directory: String,
+    pub paths: Paths,
+    pub skipped: Paths,
 }
 
 /// Returns the checksum of the text of the [`RECORD`].

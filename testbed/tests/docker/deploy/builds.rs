@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs};
 
 use anyhow::Context as _;
 
-use super::site::{COMMIT, IDLE, Site};
+use super::site::{COMMIT, IDLE, Site, Store};
 
 const BUILT: &str = "command: sleep 1d, stop_signal: KILL";
 const IGNORE_CASES: &str =
@@ -55,6 +55,8 @@ secrets: {{key: {{file: app/db.key}}}}"
     assert_eq!(report(2)?, "2\nDockerfile\nmain");
 
     site.sh(1, "docker stop shop-db-1")?;
+    site.deploy("--place web=h2")?.refused(1, &["can write ./app"])?;
+    site.sh(1, "sed -i '1i x-weft: {data: [./app]}' compose.yaml")?;
     site.deploy("--place web=h2")?.refused(1, &["./app", "sources", ":ro"])?;
     site.lab.finish();
     Ok(())
@@ -108,6 +110,54 @@ secrets: {{key: {{environment: KEY}}}}"
     site.deploy("")?.ok()?;
     assert_eq!(site.sh(2, "docker exec shop-worker-1 cat /main")?, "3");
     assert_eq!(site.sh(1, "docker run --rm --network none extra cat /main")?, "3");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn earlier_commit_gets_its_kept_build() -> anyhow::Result<()> {
+    let site = Site::with_stores(&[Store::Containerd, Store::Classic], "shop")?;
+    site.write_project(&format!(
+        "services:
+  web: {{build: {{context: web, tags: [extra]}}, {BUILT}, volumes: ['./site.conf:/site.conf:ro']}}"
+    ))?;
+    site.sh(
+        1,
+        r"mkdir web; printf 'FROM weft-test\nCOPY main /\n' >web/Dockerfile; echo listen >site.conf
+        echo 'compose.override.*' >.gitignore; git init -q",
+    )?;
+    for number in [1, 2] {
+        site.sh(1, &format!("echo {number} >web/main; {COMMIT}"))?;
+        site.deploy("--place web=h1,h2")?.ok()?;
+    }
+    let commit = format!("commit {}", site.sh(1, "git rev-parse --short=12 HEAD")?);
+    let listing = site.sh(1, "weft compose ps")?;
+    assert!(listing.contains(&format!("{commit}, deployed by root on h1 at 20")), "{listing}");
+
+    for host in [1, 2] {
+        site.sh(host, "docker image prune -f")?;
+    }
+    let back = site.sh(1, "git checkout -q HEAD~; weft compose deploy 2>&1")?;
+    assert!(
+        back.contains(&format!("HEAD does not descend from the last release: {commit}")),
+        "{back}"
+    );
+    assert!(back.contains("earlier build of 20"), "{back}");
+    assert!(!back.contains("building") && !back.contains("received"), "{back}");
+    for host in [1, 2] {
+        assert_eq!(site.sh(host, "docker exec shop-web-1 cat /main")?, "1");
+    }
+    assert_eq!(site.sh(1, "docker run --rm --network none extra cat /main")?, "1");
+
+    site.try_sh(1, "mkdir ../job; cp -a . ../job/shop; cd ../job/shop; weft compose deploy >&2")?
+        .refused(1, &["/var/lib/job/shop/site.conf instead of /var/lib/shop/site.conf", "--force"])?;
+
+    let kept = |host| site.sh(host, "docker images -q weft.invalid/kept | wc -l");
+    assert_eq!([kept(1)?, kept(2)?], ["1", "1"]);
+    site.write_project(&format!("services: {{other: {{{IDLE}}}}}"))?;
+    site.deploy("--remove-orphans")?.ok()?;
+    assert_eq!([kept(1)?, kept(2)?], ["0", "0"]);
     site.lab.finish();
     Ok(())
 }

@@ -190,7 +190,7 @@ fn override_is_only_a_hint() -> anyhow::Result<()> {
     site.deploy("--place db=h1")?.ok()?;
     assert_eq!(read(&site, 1)?, "orders");
 
-    site.sh(2, "mkdir data; echo other orders >data/rows")?;
+    site.sh(2, "rm -f data; mkdir data; echo other orders >data/rows")?;
     let refusal = site.deploy("--place db=h2")?.refused(1, &["several copies"])?;
     site.choose(&refusal, "data on h2")?;
     site.deploy("--place db=h2")?.ok()?;
@@ -226,16 +226,18 @@ fn shared_directory_is_not_copied() -> anyhow::Result<()> {
 fn copy_is_exact() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     create_seeded_image(&site)?;
-    let mounts = r#"data:/data, /var/lib/keys:/etc/store, ./log:/store/log, "/var/lib/a b$$:/files", ./one.db:/store/one.db"#;
+    let mounts = r#"data:/data, /var/lib/keys:/etc/store, ./log:/store/log, "/var/lib/a b$$:/files", ./one.db:/store/one.db, /var/lib/private/mail:/mail"#;
     site.write_project(&project(mounts).replace("weft-test", "seeded"))?;
+    site.sh(1, "install -d -m 750 ../private")?;
     site.sh(1, "echo row >one.db; docker compose up -d; docker create --name backup -v $PWD/log:/log weft-test")?;
-    site.sh(1, "docker exec shop-db-1 sh -ec 'cd /data; rm installer; touch a /etc/store/key /store/log/journal /files/report; ln a b; ln -s /none c; mkfifo d; chown 70:71 . a; chmod 2750 . a'")?;
+    site.sh(1, "docker exec shop-db-1 sh -ec 'cd /data; rm installer; touch a /etc/store/key /store/log/journal /files/report /mail/a; ln a b; ln -s /none c; mkfifo d; chown 70:71 . a; chmod 2750 . a'")?;
     let list = "docker exec shop-db-1 find /data /etc/store /store/log /store/one.db /files -exec stat -c '%N %F %a %u %g %h %Y' {} + | sort";
     let before = site.sh(1, list)?;
 
     let plan = site.deploy("--place db=h2")?.ok()?;
 
     assert_eq!(site.sh(2, list)?, before);
+    assert_eq!(site.sh(2, "stat -c %a ../private")?, "750");
     assert!(plan.contains("stays mounted in backup"), "{plan}");
     assert!(!plan.contains("provide the same"), "{plan}");
     site.sh(1, "test -e ../keys/key; test -e log/journal; docker rm backup")?;
@@ -320,30 +322,6 @@ fn check_leaves_a_move_to_deploy() -> anyhow::Result<()> {
     site.expect_running(&["app db", ""])?;
     assert_eq!(read(&site, 1)?, "newer orders");
     site.sh(1, r#"grep "'compose.override.hosts.yaml'" compose.override.yaml"#)?;
-    site.lab.finish();
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-fn configuration_is_data_only_once_it_changes() -> anyhow::Result<()> {
-    let site = Site::start(2, "shop")?;
-    site.write_project(&project("./db.conf:/etc/db.conf, ./conf.d:/etc/db.d"))?;
-    site.sh(1, "mkdir conf.d; echo 1 | tee db.conf conf.d/a.conf")?;
-    site.sh(1, "weft compose deploy --place db=h2")?;
-
-    site.sh(1, "sed -i s/1/2/ db.conf conf.d/a.conf")?;
-    site.deploy("")?.ok()?;
-    assert_eq!(site.sh(2, "cat db.conf conf.d/a.conf")?, "2\n2");
-    let plan = site.deploy("--place db=h1 --dry-run")?.ok()?;
-    assert!(!plan.contains("is copied"), "{plan}");
-
-    site.sh(2, "echo 3 | tee db.conf conf.d/key")?;
-    let refusal =
-        site.deploy("--place db=h1")?.refused(1, &["copies of ./db.conf", "copies of ./conf.d"])?;
-    site.choose(&refusal, "data on h2")?;
-    site.deploy("--place db=h1")?.ok()?;
-    assert_eq!(site.sh(1, "docker exec shop-db-1 cat /etc/db.conf /etc/db.d/key")?, "3\n3");
     site.lab.finish();
     Ok(())
 }

@@ -51,6 +51,7 @@ services:
     volumes: ["./worker:/work"]
     profiles: [jobs]
 configs: {banner: {content: banner-0}}
+x-weft: {files: [./start.sh, ./theme]}
 secrets: {licence: {file: ./licence.txt}, password: {file: ./password.txt}, token: {environment: TOKEN}}
 END
 

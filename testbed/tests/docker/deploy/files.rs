@@ -1,4 +1,4 @@
-//! The paths that are project files until a service writes them, and deployments from a copy.
+//! The paths that are files or data, and the files that each host gets.
 
 use std::fs;
 
@@ -9,43 +9,42 @@ use super::site::{COMMIT, Fault, IDLE, Site};
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-fn tracked_path_is_a_project_file_until_its_service_writes_it() -> anyhow::Result<()> {
+fn declarations_decide_what_is_sent_and_what_moves() -> anyhow::Result<()> {
     let site = Site::start(3, "shop")?;
     site.write_project(&format!(
-        r#"services:
-  proxy: {{{IDLE}, volumes: ['./acme.json:/acme.json', './html:/html']}}
-  cache:
-    image: weft-test
-    command: sh -c 'trap "echo saved >>/data/dump; exit" TERM; sleep 1d & wait'
-    volumes: ['./data:/data']"#
+        "services:
+  web: {{{IDLE}, volumes: ['./app:/app', './data:/data']}}
+"
     ))?;
-    site.sh(1, &format!("mkdir html data; echo 1 >html/page; echo {{}} >acme.json; touch data/.gitkeep; git init -q; {COMMIT}"))?;
+    site.sh(1, "mkdir -p app/cache data; echo 1 >app/page; touch app/cache/local data/.gitkeep")?;
+    site.sh(1, &format!("echo cache >.gitignore; git init -q; {COMMIT}"))?;
     site.deploy("")?.ok()?;
 
-    site.sh(1, "weft compose deploy --place proxy=h2")?;
-    assert_eq!(site.sh(1, "git status --short -uno")?, "");
+    let refusal = site.deploy("--place web=h2")?.refused(1, &["./app and ./data"])?;
+    let lines = &refusal[refusal.find("x-weft:").context("no declaration")?..];
+    site.sh(1, &format!("cat >>compose.yaml <<'END'\n{lines}\nEND"))?;
+    site.deploy("--place web=h2")?.ok()?;
+    assert_eq!(site.sh(1, "git status --short -uno")?, "M compose.yaml");
+    site.sh(2, "test ! -e app/cache")?;
 
-    // The proxy obtains a certificate, and the operator edits both files without a commit.
-    site.sh(2, "docker exec shop-proxy-1 sh -c 'echo certificate >/acme.json'")?;
-    site.sh(1, "echo 2 >html/page; echo edited >acme.json")?;
-    let plan = site.deploy("")?.ok()?;
-    assert!(plan.contains("./acme.json counts as data and differs on h2"), "{plan}");
-    site.sh(1, "git checkout acme.json")?;
+    // An uncommitted edit arrives, whatever the service has written.
+    let write = "mkdir app/cache app/uploads; echo own | tee app/cache/a app/uploads/a data/rows";
+    site.sh(2, &format!("docker exec -w / shop-web-1 sh -c '{write}'"))?;
+    site.sh(1, "echo 2 >app/page")?;
+    site.deploy("")?.ok()?;
+    assert_eq!(site.sh(2, "docker exec shop-web-1 cat /app/page")?, "2");
 
+    let plan = site.deploy("--place web=h3 --dry-run")?.ok()?;
+    assert!(plan.contains("without ./app/uploads/a, which it may have added"), "{plan}");
+    assert!(plan.contains("without ./app/cache/a, which Git ignores"), "{plan}");
+
+    site.sh(1, "echo '    - ./app/uploads' >>compose.yaml")?;
     for host in [3, 1] {
-        site.deploy(&format!("--place proxy=h{host}"))?.ok()?;
-        assert_eq!(
-            site.sh(host, "docker exec shop-proxy-1 cat /acme.json /html/page")?,
-            "certificate\n2"
-        );
+        let plan = site.deploy(&format!("--place web=h{host}"))?.ok()?;
+        assert!(!plan.contains("may have added"), "{plan}");
+        let read = "docker exec shop-web-1 cat /app/page /app/uploads/a /data/rows | xargs";
+        assert_eq!(site.sh(host, read)?, "2 own own");
     }
-
-    // The cache writes only when it stops, so its move needs consent only then.
-    site.try_sh(1, "weft compose deploy --place cache=h2")?
-        .refused(1, &["written to ./data", "--force"])?;
-    site.expect_running(&["cache proxy", "", ""])?;
-    site.deploy("")?.ok()?;
-    assert_eq!(site.sh(2, "docker exec shop-cache-1 cat /data/dump")?, "saved\nsaved");
     site.lab.finish();
     Ok(())
 }
@@ -63,14 +62,15 @@ volumes: {{rows: }}"
     ))?;
     site.sh(1, "echo 1 | tee start.sh settings.php; docker compose up -d")?;
 
-    site.deploy("--place replica=h2")?.refused(1, &["did not name primary", "start.sh", ":ro"])?;
+    site.deploy("--place wiki=h1,h2")?.refused(1, &["can write ./settings.php,"])?;
+    site.sh(1, "sed -i '1i x-weft: {data: [./settings.php]}' compose.yaml")?;
     site.deploy("--place replica=h2 --place primary=h2 --place wiki=h1,h2")?.ok()?;
 
     site.sh(1, "echo 2 >settings.php")?;
-    let plan = site.deploy("")?.ok()?;
-    assert!(plan.contains("./settings.php counts as data and differs on h2"), "{plan}");
+    site.deploy("")?.ok()?;
+    assert_eq!(site.sh(2, "cat settings.php")?, "1");
 
-    site.sh(1, r"sed -i -E 's,:/(start.sh|settings.php),:/\1:ro,' compose.yaml")?;
+    site.sh(1, "sed -i '1c x-weft: {files: [./settings.php, ./start.sh]}' compose.yaml")?;
     let refusal = site.deploy("")?.refused(1, &["./start.sh has left this directory"])?;
     let fetch = refusal.split('`').nth(1).context("no command")?;
     site.sh(1, fetch)?;
@@ -89,7 +89,8 @@ fn own_writes_restart_nothing() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!(
         "services: {{dns: {{{IDLE}, volumes: ['./dns.conf:/etc/dns.conf'], configs: [zone]}}}}
-configs: {{zone: {{content: example}}}}"
+configs: {{zone: {{content: example}}}}
+x-weft: {{files: [./dns.conf]}}"
     ))?;
     site.sh(1, "echo 1 >dns.conf")?;
     site.deploy("--place dns=h1,h2")?.ok()?;
@@ -98,12 +99,9 @@ configs: {{zone: {{content: example}}}}"
     };
     let before = starts();
 
-    for host in [1, 2] {
-        site.sh(
-            host,
-            &format!("docker exec shop-dns-1 sh -c 'echo h{host} | tee -a /etc/dns.conf /zone'"),
-        )?;
-    }
+    // On h1, a change to a declared file counts as the operator's.
+    site.sh(1, "docker exec shop-dns-1 sh -c 'echo h1 >>/zone'")?;
+    site.sh(2, "docker exec shop-dns-1 sh -c 'echo h2 | tee -a /etc/dns.conf /zone'")?;
     let plan = site.deploy("")?.ok()?;
 
     assert_eq!(starts(), before);
@@ -120,19 +118,20 @@ fn uncommitted_edits_are_named_and_a_submodule_keeps_its_secrets() -> anyhow::Re
     site.write_project(&format!(
         "services:
   job: {{{IDLE}, volumes: ['./run.sh:/run.sh']}}
-  web: {{{IDLE}, volumes: ['./html:/html']}}"
+  web: {{{IDLE}, volumes: ['./library:/library']}}
+x-weft: {{files: [./library]}}"
     ))?;
-    site.sh(1, "mkdir html library; echo 1 | tee run.sh html/page library/code library/key")?;
+    site.sh(1, "mkdir library; echo 1 | tee run.sh library/code library/key")?;
     site.sh(1, &format!("cd library; echo key >.gitignore; git init -q; {COMMIT}"))?;
     site.sh(1, &format!("git init -q; git submodule -q add ./library library; {COMMIT}"))?;
     site.deploy("--place web=h2")?.ok()?;
     site.sh(2, "test -e library/code; test ! -e library/key")?;
 
-    site.sh(1, "echo 2 | tee run.sh html/new")?;
+    site.sh(1, "echo 2 | tee run.sh library/new")?;
     let plan = site.deploy("")?.ok()?;
 
     assert!(plan.contains("job may not use") && plan.contains("./run.sh"), "{plan}");
-    assert!(plan.contains("./html counts as data and differs on h2"), "{plan}");
+    assert_eq!(site.sh(2, "cat library/new")?, "2");
     site.lab.finish();
     Ok(())
 }
@@ -163,111 +162,94 @@ fn changed_directory_is_named_until_a_deployment_succeeds() -> anyhow::Result<()
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-fn copy_uses_the_originals_records() -> anyhow::Result<()> {
+fn clone_replaces_the_original_but_a_copy_does_not() -> anyhow::Result<()> {
     let site = Site::start(3, "shop")?;
     site.write_project(&format!(
         "services:
-  web: {{build: ., command: sleep 1d, stop_signal: KILL, volumes: ['./start.sh:/start.sh']}}
-  worker: {{{IDLE}, volumes: ['./start.sh:/start.sh'], secrets: [key]}}
-secrets: {{key: {{file: ./key}}}}"
-    ))?;
-    site.sh(1, "printf 'FROM weft-test\\nCOPY . /app\\n' >Dockerfile; echo 1 | tee start.sh key built; echo built >.gitignore")?;
-    site.sh(1, &format!("echo .git >.dockerignore; git init -q; {COMMIT}"))?;
-    site.deploy("--place web=h2")?.refused(1, &["./.dockerignore:\n  key"])?;
-    site.sh(1, &format!("echo key >>.dockerignore; {COMMIT}"))?;
-    site.deploy("--place web=h2")?.ok()?;
-    site.sh(2, "test ! -e key; test ! -e built")?;
-
-    let from_copy = |options| site.try_sh(2, &format!("weft compose deploy {options}"));
-    let plan = from_copy("--place web=h2,h3")?.ok()?;
-    assert!(!plan.contains("will be built") && !plan.contains("will restart"), "{plan}");
-    assert_eq!(site.sh(3, "docker exec shop-web-1 cat /app/built /start.sh")?, "1\n1");
-
-    let original = "run this command in /var/lib/shop on h1";
-    from_copy("--place worker=h3")?.refused(1, &["lacks ./key", original])?;
-    site.sh(2, "echo ENV A=1 >>Dockerfile")?;
-    from_copy("")?.refused(1, &["sources from which web must be built", original])?;
-    site.expect_running(&["worker", "web", "web"])?;
-    site.lab.finish();
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-fn fetched_copy_needs_the_files_that_it_lacks() -> anyhow::Result<()> {
-    let site = Site::start(3, "shop")?;
-    site.write_project(&format!(
-        "services:
-  web: {{{IDLE}}}
+  web: {{build: web, command: sleep 1d, stop_signal: KILL, environment: [COLOUR]}}
   proxy: {{{IDLE}, volumes: ['./tls:/tls:ro']}}"
     ))?;
-    site.sh(1, &format!("mkdir tls; touch tls/ca; git init -q; {COMMIT}; echo 1 >tls/key"))?;
-    site.deploy("--place web=h2,h3")?.ok()?;
+    site.sh(1, "mkdir tls web; touch tls/ca; echo FROM weft-test >web/Dockerfile")?;
+    site.sh(1, &format!("git init -q; {COMMIT}; echo 1 >tls/key; echo COLOUR=red >.env"))?;
+    site.deploy("--place web=h2")?.ok()?;
 
-    // Without its record, the directory on h3 is like one that the operator has fetched from h2.
-    site.sh(3, "rm -r ../weft-deploy/shop")?;
+    site.try_sh(2, "weft compose deploy --force")?.refused(1, &["/var/lib/shop on h1"])?;
+    site.sh(2, "test ! -e web; weft compose ps; docker compose up -d --force-recreate")?;
+
+    // The recovery guide restores the project, and fetches the files that Git lacks from a survivor.
+    let [original, survivor] = [1, 2].map(|host| site.directory(host).display().to_string());
+    let restore = format!("git init -q; git -c safe.directory='*' pull -q {original}/.git");
+    site.sh(3, &format!("{restore}; cp {survivor}/.env {survivor}/compose.override* ."))?;
     let move_proxy = || site.try_sh(3, "weft compose deploy --place proxy=h3");
     move_proxy()?.refused(1, &["lacks ./tls/key", "copy that from /var/lib/shop on h1"])?;
 
-    site.sh(3, "echo 1 >tls/key")?;
-    move_proxy()?.ok()?;
+    site.sh(3, &format!("cp {original}/tls/key tls"))?;
+    let plan = move_proxy()?.ok()?;
+    assert!(!plan.contains("will restart"), "{plan}");
     assert_eq!(site.sh(3, "docker exec shop-proxy-1 cat /tls/key")?, "1");
+
+    // The refusal's other remedy turns the copy into a checkout.
+    site.sh(2, &format!("cp -r {original}/web .; git init -q; weft compose deploy"))?;
+    site.expect_running(&["", "web", "proxy"])?;
     site.lab.finish();
     Ok(())
 }
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-fn checkout_sends_only_tracked_and_needed_files() -> anyhow::Result<()> {
+fn checkout_sends_only_needed_files() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!(
         "services:
-  web: {{{IDLE}, volumes: ['./tls:/tls:ro', './crlf:/crlf', './app:/app']}}
+  web: {{{IDLE}, volumes: ['./tls:/tls:ro']}}
   db: {{{IDLE}, secrets: [key]}}
 secrets: {{key: {{file: ./key}}}}"
     ))?;
-    site.sh(1, r"mkdir crlf app; printf '1\r\n' >crlf/file; echo 1 | tee key manual app/main")?;
-    site.sh(1, &format!("echo 'crlf/* text eol=crlf' >.gitattributes; git init -q; {COMMIT}"))?;
-    site.sh(1, r"mkdir tls; echo 1 | tee dump.sql app/log tls/$(printf 'caf\351') >/dev/null")?;
-    site.deploy("")?.ok()?;
+    site.sh(1, &format!("echo 1 | tee key manual notes; git init -q; {COMMIT}"))?;
+    site.sh(1, r"mkdir tls; echo 1 | tee dump.sql tls/$(printf 'caf\351') >/dev/null")?;
 
     site.sh(1, "cp .git/index .git/saved; echo damaged >.git/index")?;
-    site.deploy("--place web=h1,h2")?.refused(1, &["Git failed"])?;
+    site.deploy("--place web=h2")?.refused(1, &["Git failed"])?;
     site.sh(1, "mv .git/saved .git/index")?;
 
-    let plan = site.deploy("--place web=h1,h2")?.ok()?;
+    let plan = site.deploy("--place web=h2")?.ok()?;
     assert!(plan.contains("h2 will get the untracked ./tls for the first time"), "{plan}");
-    assert!(!plan.contains("./crlf"), "{plan}");
-    site.sh(2, "test -e manual; test -e tls/caf?; test ! -e key; test ! -e dump.sql")?;
+    site.sh(2, "test -e tls/caf?; test ! -e manual; test ! -e key; test ! -e dump.sql")?;
 
-    // The directory with a log has gone to h2 as data.
-    site.sh(1, "echo 2 >app/main; rm manual; sed -i 's,:/app,&:ro,' compose.yaml")?;
+    // A mount of the whole directory gets the tracked files, and loses the deleted ones.
+    site.sh(1, "sed -i 's,./tls:/tls,.:/app,' compose.yaml")?;
     let plan = site.deploy("")?.ok()?;
-    assert!(!plan.contains("edited") && !plan.contains("first time"), "{plan}");
-    assert_eq!(site.sh(2, "docker exec shop-web-1 cat /app/main")?, "2");
+    assert!(plan.contains("h2 no longer needs ./tls."), "{plan}");
+    site.sh(2, "test -e manual; test ! -e key; test ! -e dump.sql")?;
+
+    site.sh(1, "git rm -q manual")?;
+    let plan = site.deploy("")?.ok()?;
+    assert!(!plan.contains("no longer needs"), "{plan}");
     assert_eq!(site.sh(2, "cat ../weft-deploy/shop/copies/*.removed/manual")?, "1");
-    site.sh(2, "test ! -e manual; test ! -e .weft-removed")?;
+    site.sh(2, "test -e tls/caf?; test ! -e manual; test ! -e .weft-removed")?;
     site.lab.finish();
     Ok(())
 }
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
-fn directory_without_git_sends_only_contexts_and_needed_files() -> anyhow::Result<()> {
+fn directory_without_git_sends_only_needed_files() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(
         "include: ['${PART}.yaml']
 services: {web: {build: app, command: sleep 1d, stop_signal: KILL, volumes: ['./site:/site:ro']}}",
     )?;
-    site.sh(1, "mkdir app site; echo PART=part >.env; echo 'services: {}' >part.yaml")?;
+    site.sh(
+        1,
+        "mkdir app inner site; echo PART=part >.env; echo 'include: [inner/a.yaml]' >part.yaml",
+    )?;
+    // Only the included project's own variables name its last file.
+    site.sh(1, "cd inner; echo NEXT=b >.env; echo 'include: [$NEXT.yaml]' >a.yaml; echo 'services: {}' >b.yaml")?;
     site.sh(1, "echo FROM weft-test >app/Dockerfile; echo token >app/.dockerignore")?;
     // That many files make the record travel as patches.
     site.sh(1, "echo 1 | tee dump.sql app/token $(seq -f site/%g 300)")?;
     site.deploy("--place web=h2")?.ok()?;
-    site.sh(
-        2,
-        "test -e part.yaml; test -e app/Dockerfile; test ! -e app/token; test ! -e dump.sql",
-    )?;
+    site.sh(2, "test -e inner/b.yaml; test ! -e app; test ! -e dump.sql")?;
 
     // Neither the size nor the modification time shows these edits.
     let edit =
@@ -285,7 +267,7 @@ services: {web: {build: app, command: sleep 1d, stop_signal: KILL, volumes: ['./
     record["versions"]["./dump.sql"] = json!([format!("644 file {version}")]);
     record["selective"] = false.into();
     fs::write(&path, record.to_string())?;
-    let surplus = "h2 does not need ./dump.sql, which";
+    let surplus = "h2 no longer needs ./dump.sql.";
     assert!(site.deploy("")?.ok()?.contains(surplus));
     site.sh(1, "rm dump.sql")?;
     assert!(!site.deploy("")?.ok()?.contains("dump.sql"));

@@ -249,7 +249,7 @@ fn no_drain_outlasts_the_next_deployment() -> anyhow::Result<()> {
 
     // Without the edit, the drained container stays.
     site.sh(1, "rm .env")?;
-    site.sh(2, "weft compose deploy")?;
+    site.sh(2, "git init -q; weft compose deploy")?;
     eventually(TIMEOUT, "the drain has ended", || {
         ensure!(!is_drained());
         Ok(())
@@ -283,9 +283,10 @@ fn only_the_releases_own_failures_stop_it() -> anyhow::Result<()> {
 
     // A server is no job, even if it exits with status 0.
     site.sh(1, "sed -i s/1d/1/ .env")?;
-    for _ in 0..2 {
-        site.deploy("api")?.refused(1, &["has exited with status 0", "h2: runs api"])?;
-    }
+    site.deploy("api")?.refused(1, &["has exited with status 0", "h2: runs api"])?;
+    let refusal = site.deploy("api")?.refused(1, &["has exited with status 0", "h2: runs api"])?;
+    site.sh(1, &command_in(&refusal, "if api is meant to exit")?)?;
+    site.deploy("api")?.ok()?;
     site.lab.finish();
     Ok(())
 }

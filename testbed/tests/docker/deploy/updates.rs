@@ -54,20 +54,20 @@ fn update_respects_each_host() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!(
         "services:
-  web: {{{IDLE}, environment: [COLOUR], volumes: ['./.env:/app/.env']}}
+  web: {{{IDLE}, environment: [COLOUR], volumes: ['./.env:/app/.env', './conf:/conf:ro']}}
   tool: {{build: ., command: sleep 1000000, stop_signal: KILL, profiles: [tools]}}"
     ))?;
-    site.sh(1, "echo FROM weft-test >Dockerfile; echo '*' >.dockerignore; echo COLOUR=red >.env; git init -q; mkdir conf; echo 1 >conf/a; touch old; git add conf old Dockerfile .dockerignore; docker compose --profile tools up -d")?;
+    site.sh(1, "echo FROM weft-test >Dockerfile; echo '*' >.dockerignore; echo COLOUR=red >.env; git init -q; mkdir conf; echo 1 >conf/a; touch conf/old; git add conf Dockerfile .dockerignore; docker compose --profile tools up -d")?;
     site.sh(1, "weft compose deploy --place web=h1,h2 --place tool=h2")?;
     site.expect_running(&["web", "tool web"])?;
 
     // The draft of an interrupted deployment belongs to root.
     site.sh(2, "echo COLOUR=blue >.env; touch .weft-draft")?;
-    site.sh(1, "echo COLOUR=green >.env; echo 2 >conf/a; rm old")?;
+    site.sh(1, "echo COLOUR=green >.env; echo 2 >conf/a; rm conf/old")?;
     let plan = site.deploy("")?.ok()?;
     assert!(plan.contains("h2 keeps its edited ./.env."), "{plan}");
     assert_eq!(
-        site.sh(2, "test ! -e old; test ! -e .git; cat conf/a .env; stat -c %U conf/a")?,
+        site.sh(2, "test ! -e conf/old; test ! -e .git; cat conf/a .env; stat -c %U compose.yaml")?,
         "2\nCOLOUR=blue\nadmin"
     );
 
@@ -81,13 +81,15 @@ fn update_respects_each_host() -> anyhow::Result<()> {
     site.deploy("--ssh false web")?.refused(1, &["h2 is unreachable"])?;
     let variables = "docker exec shop-web-1 sh -c 'echo $COLOUR $SIZE'";
     assert_eq!(site.sh(1, variables)?, "pink 2");
+    site.deploy("")?.refused(1, &["h2 would miss your changes to ./.env"])?;
+    site.sh(2, "echo '# Still blue.' >>.env")?;
     site.deploy("")?.ok()?;
     assert_eq!(site.sh(2, variables)?, "blue 2");
 
     site.sh(2, "sed -i 's|./.env:/app/.env|.:/app|' compose.yaml; docker compose up -d web")?;
     site.sh(1, "touch db.sqlite-wal")?;
     let plan = site.deploy("--dry-run")?.ok()?;
-    assert!(plan.contains("h2 will not get ./db.sqlite-wal"), "{plan}");
+    assert!(!plan.contains("db.sqlite-wal"), "{plan}");
 
     site.sh(2, "weft compose check --write --place tool=h1")?;
     site.deploy("")?.refused(1, &["h2 has a newer placement"])?;
@@ -202,6 +204,8 @@ fn external_network_may_appear_after_the_plan() -> anyhow::Result<()> {
 fn data_beside_the_files_survives_updates() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!("services: {{web: {{{IDLE}, volumes: ['.:/app']}}}}"))?;
+    site.deploy("--place web=h1,h2")?.refused(1, &["without Git", "git init"])?;
+    site.sh(1, "git init -q; git add compose.yaml")?;
     site.deploy("--place web=h1,h2")?.ok()?;
     site.sh(2, "echo new >db.sqlite; docker compose down")?;
     site.sh(1, "echo old | tee db.sqlite db.sqlite-wal")?;

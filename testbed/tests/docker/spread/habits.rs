@@ -37,6 +37,10 @@ pub(super) struct Habits<'a> {
 
 impl Habits<'_> {
     pub(super) fn run(mut self) -> anyhow::Result<()> {
+        // The operator deploys from every host, so each needs a checkout of the whole project.
+        self.site.sh(0, "git init -q")?;
+        self.site.copy_from(0)?;
+
         STORES.iter().try_for_each(|it| self.exec(it, "touch /data/orders"))?;
         self.site.sh(0, "weft policy deny shop_default --from built.shop --to store.shop")?;
         for step in 0..STEPS {

@@ -152,14 +152,21 @@ fn forget_unmounted(host: &mut LiveHost<'_>, container: &Container) {
 
 fn attach_path(host: &mut LiveHost<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     let place = &surveyed.places[&host.id].path;
-    if surveyed.usage.is_own
-        && let Some(parent) = Path::new(place).parent().and_then(Path::to_str)
-    {
-        // Create the parent as the SSH user rather than as root, so that the user can write other
-        // files there.
-        host.call(CreateDirectory { path: parent.into() })?;
+    if surveyed.usage.is_own {
+        create_parent(host, surveyed)?;
     }
-    attach(host, &surveyed.item, place, None)
+    attach(host, surveyed, place, None)
+}
+
+/// Creates the parent of a place in the project as the SSH user rather than as root, so that the user
+/// can write other files there.
+pub(super) fn create_parent(host: &LiveHost<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
+    let parent =
+        Path::new(&surveyed.places[&host.id].path).parent().context("the path has no parent")?;
+    host.call(CreateDirectory {
+        path: parent.display().to_string(),
+        modes: surveyed.parent_modes(),
+    })
 }
 
 /// Moves the parked copy of the item at `index` into the volume that Compose has created for it.
@@ -168,7 +175,8 @@ fn attach_volume(
     host: &mut LiveHost<'_>,
     index: usize,
 ) -> anyhow::Result<()> {
-    let item = &deployment.release.data.items[index].item;
+    let surveyed = &deployment.release.data.items[index];
+    let item = &surveyed.item;
     let volume = match (item, anonymous_volume(host, item)) {
         (Item::Volume(name), _) => name.clone(),
         (_, Some((_, name))) => {
@@ -188,10 +196,10 @@ fn attach_volume(
     // If no container has run with the volume, any files in it came from the image, so move them
     // aside before attaching the data.
     if users.any(Container::has_run) {
-        attach(host, item, &place, None)
+        attach(host, surveyed, &place, None)
     } else {
         let aside = deployment.store_path(index, host.id, "from-image");
-        attach(host, item, &place, Some(aside))
+        attach(host, surveyed, &place, Some(aside))
     }
 }
 
@@ -214,15 +222,21 @@ fn abandon(host: &mut LiveHost<'_>, item: &Item) -> anyhow::Result<()> {
 /// the files that an image has put there.
 fn attach(
     host: &mut LiveHost<'_>,
-    item: &Item,
+    surveyed: &Surveyed,
     place: &str,
     aside: Option<String>,
 ) -> anyhow::Result<()> {
+    let item = &surveyed.item;
     host.copies_mut(item).begin_attach();
     host.save_copies()?;
 
     let parked = host.copies_mut(item).parked.take().context("no copy is parked")?;
-    host.call(Attach { place: place.into(), copy: parked.clone(), aside })?;
+    host.call(Attach {
+        place: place.into(),
+        copy: parked.clone(),
+        aside,
+        parent_modes: surveyed.parent_modes(),
+    })?;
 
     // If the parked copy was a detached anonymous volume, remove that volume, because its directory
     // is now gone.

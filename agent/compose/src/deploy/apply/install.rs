@@ -13,7 +13,7 @@ use weft_executor::{
     cache, index,
     paths::{Hashing, Paths},
     protocol::files::{DescribeFiles, InstallFiles, InstallStep, SaveIndex},
-    tree::{Content, Entry, Tree, if_present},
+    tree::{Content, Entry, if_present},
 };
 
 use super::session::{LiveHost, Session, step};
@@ -99,7 +99,7 @@ fn copy(update: &mut Update, host: &mut LiveHost<'_>, deployment: &str) -> anyho
     // Record the old and the new version of each file first. If the copy is interrupted, the host may
     // have either, and neither must look like an edit.
     let mut both_versions = host.files.clone();
-    both_versions.restrict_as(&update.record);
+    both_versions.origin.clone_from(&update.record.origin);
     for (path, entry) in update.copied.iter().chain(&update.adjusted) {
         both_versions.versions.entry(path.clone()).or_default().insert(entry.version());
     }
@@ -110,8 +110,7 @@ fn copy(update: &mut Update, host: &mut LiveHost<'_>, deployment: &str) -> anyho
         aside: update.aside(deployment),
         steps: steps(update),
     };
-    host.connection
-        .call_with_input(request, &mut |input| write_archive(root, &mut update.copied, input))?;
+    host.connection.call_with_input(request, &mut |input| write_archive(root, update, input))?;
 
     for (path, entry) in &update.copied {
         update.record.versions.insert(path.clone(), [entry.version()].into());
@@ -161,16 +160,20 @@ fn steps(update: &Update) -> Vec<InstallStep> {
     steps
 }
 
-/// Gives each of the `entries` the checksum of the bytes that were written.
+/// Gives each copied entry of `update` the checksum of the bytes that were written.
 fn write_archive(
     root: &Path,
-    entries: &mut Tree,
+    update: &mut Update,
     output: &mut dyn io::Write,
 ) -> anyhow::Result<()> {
     let mut archive = Builder::new(output);
-    for (path, entry) in entries {
-        append(&mut archive, root, path, entry)
+    for (path, entry) in &mut update.copied {
+        // The record must keep this host's mode, by which the next plan recognises the other's own.
+        let Entry { mode, owner, .. } = *update.own_attributes.get(path).unwrap_or(entry);
+        let mut sent = Entry { mode, owner, ..entry.clone() };
+        append(&mut archive, root, path, &mut sent)
             .with_context(|| format!("cannot send {}", path.display()))?;
+        entry.content = sent.content;
     }
     Ok(archive.finish()?)
 }
@@ -229,15 +232,15 @@ mod tests {
         let root = project.path();
         let wanted = from_words("site=planned swap=planned");
         let mut update = Comparison { wanted, ..Comparison::default() }.plan();
-        let site = |update: &Update| update.copied[&dotted("site")].content.checksum().unwrap();
+        let site = |update: &Update| update.copied[&dotted("site")].content.clone();
 
         fs::write(root.join("site"), "saved").unwrap();
         follow_edits(&mut update, root, &FilesRecord::default()).unwrap();
-        assert_eq!(site(&update), text_checksum("saved"));
+        assert_eq!(site(&update), Content::File(text_checksum("saved")));
         assert!(!update.record.versions.contains_key(&dotted("swap")));
 
         fs::write(root.join("site"), "saved again").unwrap();
-        write_archive(root, &mut update.copied, &mut io::sink()).unwrap();
-        assert_eq!(site(&update), text_checksum("saved again"));
+        write_archive(root, &mut update, &mut io::sink()).unwrap();
+        assert_eq!(site(&update), Content::File(text_checksum("saved again")));
     }
 }

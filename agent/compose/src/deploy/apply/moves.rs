@@ -35,7 +35,7 @@ use weft_terminal::{
 };
 
 use super::{
-    attachment::repair_volume,
+    attachment::{create_parent, repair_volume},
     install,
     session::{LiveHost, Session, step},
 };
@@ -44,7 +44,6 @@ use crate::deploy::{
         container::Container,
         records::{Copies, Incoming, Item, Slot},
     },
-    observe::classes::is_unchanged_on,
     plan::{
         data::{Transfer, inventory::Use, planner::Action, survey::Surveyed},
         deployment::Deployment,
@@ -57,26 +56,19 @@ use crate::deploy::{
 /// Copies each volume's or path's current data to its new hosts, and clears the destination paths.
 /// If a step fails before any move may have been committed, restarts the stopped services on their
 /// old hosts.
-///
-/// Returns a project file that has turned into data, in which case nothing has moved.
 pub(crate) fn transfer(
     deployment: &Deployment<'_>,
     session: &mut Session<'_>,
-) -> anyhow::Result<Option<Item>> {
+) -> anyhow::Result<()> {
     let mut mover = Mover { deployment, outlines: BTreeMap::new(), has_committed: false };
     let (copying, committing): (Vec<_>, Vec<_>) = item_steps(deployment)
         .into_iter()
         .partition(|item_step| item_step.action < Action::HandOver(Slot::Place));
 
-    let copied =
-        mover.run_all(&copying, session).and_then(|()| written_project_file(deployment, session));
-    if !matches!(copied, Ok(None)) {
-        restart_sources(deployment, session);
-        return copied;
-    }
+    mover.run_all(&copying, session).inspect_err(|_| restart_sources(deployment, session))?;
 
     let result = fence(deployment, session).and_then(|()| mover.run_all(&committing, session));
-    if result.is_err() && !mover.has_committed && deployment.installation == Installation::First {
+    if result.is_err() && !mover.has_committed && deployment.installation != Installation::Staged {
         let _shield = Shield::new();
         restart_sources(deployment, session);
         for host in session.hosts.values() {
@@ -85,26 +77,7 @@ pub(crate) fn transfer(
             let _ = host.install_override(deployment.overrides.texts(Phase::Present));
         }
     }
-    result.map(|()| None)
-}
-
-/// Stops the leaving services that can write a project file, and returns one that they have changed.
-/// A database may write its data only when it stops.
-fn written_project_file(
-    deployment: &Deployment<'_>,
-    session: &mut Session<'_>,
-) -> anyhow::Result<Option<Item>> {
-    let release = &deployment.release;
-    for file in &release.facts.data.project_files {
-        let usage = &release.data.project_file_uses[&file.item];
-        for host in session.hosts.values_mut().filter(|host| usage.leaves(host)) {
-            stop(host, usage)?;
-            if !is_unchanged_on(host, host.connection, &file.path, &file.originals)? {
-                return Ok(Some(file.item.clone()));
-            }
-        }
-    }
-    Ok(None)
+    result
 }
 
 /// Installs the fenced override, so that a plain `up` cannot start the moving services on any host.
@@ -193,7 +166,7 @@ impl Mover<'_> {
 
         match item_step.action {
             Action::Block => step(host, &format!("creating a placeholder for {item}"), |host| {
-                block(deployment, host, surveyed)
+                block(deployment, host, item_step.item)
             })?,
             Action::Adopt(slot) => adopt(host, surveyed, slot),
             Action::Stop => stop(host, &surveyed.usage)?,
@@ -408,13 +381,6 @@ fn restart_sources(deployment: &Deployment<'_>, session: &mut Session<'_>) {
                 );
             }
         }
-        for usage in
-            deployment.release.data.project_file_uses.values().filter(|usage| usage.leaves(host))
-        {
-            services.extend(
-                usage.group.intersection(&deployment.release.baseline.running).map(String::as_str),
-            );
-        }
         services.retain(|service| deployment.overrides.present[*service].contains(&host.id));
         if services.is_empty() {
             continue;
@@ -469,21 +435,24 @@ fn retire(
     Ok(())
 }
 
-/// Replaces a missing or empty volume with a placeholder.
-fn block(
-    deployment: &Deployment<'_>,
-    host: &LiveHost<'_>,
-    surveyed: &Surveyed,
-) -> anyhow::Result<()> {
-    let Item::Volume(name) = &surveyed.item else { bail!("it is not a named volume") };
+/// Replaces the missing or empty volume or directory of the item at `index` with a placeholder.
+fn block(deployment: &Deployment<'_>, host: &LiveHost<'_>, index: usize) -> anyhow::Result<()> {
+    let surveyed = &deployment.release.data.items[index];
     let place = &surveyed.places[&host.id];
+
+    // Look again, because the builds may have taken minutes. Docker itself refuses to remove a volume
+    // that has got a container meanwhile.
+    let paths = vec![place.path.clone()];
+    let probes = host.call(ProbePaths { directory: host.directory.clone(), paths })?;
+    let is_filled = probes.iter().any(|probe| probe.content == Content::Filled);
+    ensure!(!is_filled, "something has written to it since the plan was made");
+
+    let Item::Volume(name) = &surveyed.item else {
+        create_parent(host, surveyed)?;
+        let copy = deployment.store_path(index, host.id, "retired");
+        return host.call(Retire { place: place.path.clone(), copy, leaves_placeholder: true });
+    };
     if place.volume.is_some() {
-        // Look again, because the builds may have taken minutes. Docker itself refuses to remove a
-        // volume that has got a container meanwhile.
-        let paths = vec![place.path.clone()];
-        let probes = host.call(ProbePaths { directory: host.directory.clone(), paths })?;
-        let is_filled = probes.iter().any(|probe| probe.content == Content::Filled);
-        ensure!(!is_filled, "something has written to it since the plan was made");
         host.call(RemoveVolume { name: name.clone() })?;
     }
     create_placeholder(deployment, host, name)

@@ -1,10 +1,12 @@
 //! Brings the images to their hosts, and checks each host's configuration, before any service stops.
 
+use std::path::Path;
+
 use anyhow::{Context as _, ensure};
 use weft_executor::protocol::{
     data::RemovePlaceholder,
     docker::{CreateNetwork, CreateVolume},
-    files::{FileText, RemoveFiles, WriteFiles},
+    files::{CreateDirectory, FileText, RemoveFiles, WriteFiles},
     images::RemoveDrafts,
 };
 
@@ -25,7 +27,6 @@ use crate::{
             data::{planner::Action, survey::Surveyed},
             deployment::Deployment,
             externals::{self, Creation},
-            files,
             hazards::{
                 Hazard,
                 volumes::{self, NewImage},
@@ -48,8 +49,9 @@ pub(super) fn prepare<'a>(
 ) -> anyhow::Result<Staging<'a>> {
     let release = &deployment.release;
     let mut staging = Staging::new(deployment);
-    prepare_local_directory(release, session.host_mut(session.fleet.here))?;
+    remove_answers(release.facts, &session.hosts[&session.fleet.here]);
     session.on_each(|host| {
+        create_directory(release.facts, host)?;
         release.data.former_items.iter().try_for_each(|item| forget_data(host, item))?;
         create_externals(release, host)
     })?;
@@ -66,10 +68,10 @@ pub(super) fn prepare<'a>(
     staging.add_images(deliveries);
     check_losses(deployment, &staging, &new_images, consent)?;
 
-    match deployment.installation {
-        Installation::Staged => staging.check_unchanged_inputs(session)?,
-        Installation::First => install_first(deployment, &staging, session)?,
+    if deployment.installation != Installation::Staged {
+        install_first(deployment, &staging, session)?;
     }
+    staging.check_unchanged_inputs(session)?;
     Ok(staging)
 }
 
@@ -78,7 +80,7 @@ pub(super) fn clean_up(deployment: &Deployment<'_>, session: &mut Session<'_>) {
     let has_images =
         deployment.release.images.supplies.iter().any(|supply| !supply.receivers.is_empty());
     let _ = session.on_each(|host| {
-        if deployment.installation == Installation::First {
+        if deployment.installation != Installation::Staged {
             host.call(RemoveFiles {
                 paths: vec![host.path(NEXT_OVERRIDE), host.path(NEXT_SELECTION)],
             })?;
@@ -103,24 +105,32 @@ fn check_losses(
     if hazards.is_empty() { Ok(()) } else { consent(&hazards) }
 }
 
-fn prepare_local_directory(release: &Release<'_>, here: &mut LiveHost<'_>) -> anyhow::Result<()> {
-    let Facts { data, .. } = release.facts;
-    if !data.answers.is_empty() {
-        // Ignore errors, because a leftover answer does not apply to a later deployment.
-        let _ = here
-            .call(RemoveFiles { paths: data.answers.keys().map(|name| here.path(name)).collect() });
+/// Removes the operator's choices between copies. Ignores errors, because a leftover answer does not
+/// apply to a later deployment.
+fn remove_answers(facts: &Facts, here: &LiveHost<'_>) {
+    let paths: Vec<_> = facts.data.answers.keys().map(|name| here.path(name)).collect();
+    if !paths.is_empty() {
+        let _ = here.call(RemoveFiles { paths });
     }
-    here.save_files(files::local_record(release.facts))
-        .with_context(|| failed(&here.name, "recording the files"))
+}
+
+/// Creates the project's directory on a host that lacks it.
+fn create_directory(facts: &Facts, host: &LiveHost<'_>) -> anyhow::Result<()> {
+    let files = facts.files.hosts.get(&host.id);
+    if files.is_none_or(|files| files.tree.contains_key(Path::new("."))) {
+        return Ok(());
+    }
+    host.call(CreateDirectory { path: host.directory.clone(), modes: host.workspace.modes.clone() })
+        .with_context(|| failed(&host.name, "creating the project's directory"))
 }
 
 /// Removes the record and the placeholder of a path that is no longer data.
 fn forget_data(host: &mut LiveHost<'_>, item: &Item) -> anyhow::Result<()> {
-    if let Item::ProjectPath(path) = item
-        && host.copies.remove(item).is_some()
-    {
+    // A host that never had the data has a placeholder, but no record.
+    if let Item::ProjectPath(path) = item {
         host.call(RemovePlaceholder { place: host.path(path) })?;
     }
+    host.copies.remove(item);
     host.save_copies()
 }
 
@@ -142,7 +152,8 @@ fn create_externals(release: &Release<'_>, host: &mut LiveHost<'_>) -> anyhow::R
     Ok(())
 }
 
-/// Gives every host the interim override, the files, the tags and a temporary copy of the new override.
+/// Installs the interim override, a temporary copy of the new one, and the part of the release that
+/// cannot wait for the rollout.
 fn install_first(
     deployment: &Deployment<'_>,
     staging: &Staging<'_>,
@@ -150,7 +161,13 @@ fn install_first(
 ) -> anyhow::Result<()> {
     let release = &deployment.release;
     let here = session.fleet.here;
+    let is_staged = deployment.installation != Installation::First;
+    let can_wait = |host: &LiveHost<'_>| is_staged && deployment.overrides.is_installed_on(host);
     let install_overrides = |host: &mut LiveHost<'_>| {
+        if can_wait(host) {
+            return Ok(());
+        }
+
         // Install the override before the files, or a plain `up` on a new host would start every
         // service. This host needs no interim override if the project is not spread yet.
         let is_needed = host.id != here || release.placement.earlier.record.is_some();
@@ -165,9 +182,18 @@ fn install_first(
     };
     install_overrides(session.host_mut(here))?;
     session.on_others(install_overrides)?;
-    staging.install_rest(session)?;
+    if !is_staged {
+        staging.install_rest(session)?;
+    }
 
     session.on_each(|host| {
+        if can_wait(host) {
+            return Ok(());
+        }
+        if is_staged {
+            staging.install_with_override(host)?;
+        }
+
         let project = configuration::check(release, host, NEXT_OVERRIDE)
             .with_context(|| failed(&host.name, "checking the configuration"))?;
         let mut arriving = release.data.items_with(host.id, Action::Accept);
@@ -200,9 +226,12 @@ fn check_mount(host: &LiveHost<'_>, project: &Project, surveyed: &Surveyed) -> a
         Item::Volume(name) => {
             mounts.any(|mount| project.volume_of(mount).is_some_and(|volume| volume.name == *name))
         }
-        Item::ProjectPath(_) | Item::OutsidePath(_) => mounts
-            .filter_map(|mount| mounted_path(project, mount))
-            .any(|path| path.starts_with(&places[&host.id].path)),
+        Item::ProjectPath(_) | Item::OutsidePath(_) => {
+            mounts.filter_map(|mount| mounted_path(project, mount)).any(|path| {
+                path.starts_with(&places[&host.id].path)
+                    || surveyed.is_reached_through(host.id, path)
+            })
+        }
         // This depends on the image, so `check_losses` has covered it.
         Item::Anonymous { .. } => true,
     };

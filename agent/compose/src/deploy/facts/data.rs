@@ -2,13 +2,10 @@
 //!
 //! An item is a volume or a path with data.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use weft_executor::{paths::text, protocol::system::User};
+use weft_executor::{paths::Paths, protocol::system::User};
 
 use super::records::Item;
 use crate::read::record::Nodes;
@@ -16,8 +13,8 @@ use crate::read::record::Nodes;
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct DataFacts {
-    /// The writable paths that are not data.
-    pub(crate) project_files: Vec<ProjectFile>,
+    /// The files that Git tracks in the writable paths without a declaration.
+    pub(crate) tracked: Paths,
     #[serde(with = "super::by_item")]
     pub(crate) paths: BTreeMap<Item, DataPath>,
     /// The Unix time in nanoseconds of each file by which the operator has chosen a copy, by name.
@@ -32,36 +29,10 @@ pub(crate) struct DataFacts {
 pub(crate) struct DataPath {
     /// The sets of hosts on which it is the same storage, such as one NFS export.
     pub(crate) shared_by: Vec<Nodes>,
-    /// The new hosts that still have it as a project file, which is certainly older than the data.
-    pub(crate) hosts_with_original: Nodes,
-    /// This host, if its services leave or are elsewhere, and the path is exactly Git's version.
+    /// This host, if the path is exactly Git's version here.
     pub(crate) clean_checkouts: Nodes,
-    /// The other hosts whose copies lack the operator's edits.
-    pub(crate) diverging_hosts: Nodes,
     /// Another directory on this host in which the project has the path.
     pub(crate) other_checkout: Option<String>,
-}
-
-/// A writable path that is deployed like the project's other files.
-#[derive(Deserialize, Serialize)]
-pub(crate) struct ProjectFile {
-    pub(crate) item: Item,
-    pub(crate) path: PathBuf,
-    pub(crate) evidence: Evidence,
-    /// The checksums of the versions of each file that no service has written.
-    #[serde(with = "text::keys")]
-    pub(crate) originals: Originals,
-}
-
-pub(crate) type Originals = BTreeMap<PathBuf, BTreeSet<String>>;
-
-/// The reason that a writable path is a project file.
-#[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
-pub(crate) enum Evidence {
-    /// Git tracks it, and it is unchanged wherever its services have run.
-    Tracked,
-    /// It has the name of a configuration file. A service may have written this host's copy.
-    Name,
 }
 
 /// Stands for the user's name while Compose reads the project.

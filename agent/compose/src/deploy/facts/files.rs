@@ -24,15 +24,13 @@ pub(crate) struct FileFacts {
 pub(crate) struct Directory {
     /// The files that Git tracks, or `None` without Git.
     pub(crate) tracked: Option<Paths>,
-    /// Without Git, the sources in the build contexts that are subdirectories.
-    pub(crate) sources: Paths,
+    /// The paths that Git ignores in the directories that are declared as files.
+    pub(crate) omitted: Paths,
     /// The other path in the project to which a mount, a secret or one of Compose's inputs leads.
     pub(crate) link_targets: BTreeMap<PathBuf, PathBuf>,
     /// The links on the way to those paths whose targets other hosts would lack. A link further down
     /// in a mounted directory stays a link, because the container resolves it.
     pub(crate) outside_links: Paths,
-    /// Whether a deployment has created the directory.
-    pub(crate) is_copy: bool,
     /// The paths that some host needs, and that this directory lacks although the original had them.
     pub(crate) lacking: Paths,
 
@@ -45,9 +43,6 @@ pub(crate) struct Directory {
     pub(crate) deleted: Paths,
     /// Those of the deleted paths that Git would ignore.
     pub(crate) ignored: Paths,
-    /// The entries that are project files because Git tracks them, although a service can write them.
-    #[serde(with = "text::keys")]
-    pub(crate) writable: Tree,
     /// The files that leave this host as data, and that may be the operator's.
     pub(crate) editable: Paths,
 }
@@ -59,6 +54,10 @@ pub(crate) struct HostFiles {
     #[serde(with = "text::keys")]
     pub(crate) tree: Tree,
     pub(crate) namesakes: Namesakes,
+    /// The files that have been added or changed there, in the declared paths whose services leave.
+    pub(crate) written: Paths,
+    /// The files in those paths that Git ignores.
+    pub(crate) omitted: Paths,
     /// The directory in which the host sets files aside.
     pub(crate) store: String,
 }
@@ -77,9 +76,6 @@ pub(crate) struct DescribedFiles {
     pub(crate) paths: Paths,
     /// The entries at those of `paths` that exist.
     pub(crate) tree: Tree,
-    pub(crate) searched: Paths,
-    /// The searched paths that have a file which is not among `paths`.
-    pub(crate) with_other_files: Paths,
     /// The directory in which the host sets files aside.
     pub(crate) store: String,
 }
@@ -93,6 +89,6 @@ pub(crate) struct MountedPaths {
     pub(crate) directories: BTreeMap<PathBuf, i64>,
     /// The target of each link to another path in the project.
     pub(crate) link_targets: BTreeMap<PathBuf, PathBuf>,
-    /// The single files that are data although Git tracks them, as after an uncommitted edit.
+    /// The single files that are data although Git tracks them.
     pub(crate) tracked_data: Paths,
 }

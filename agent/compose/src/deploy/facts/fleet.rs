@@ -8,7 +8,8 @@ use weft_terminal::output::join_with_and;
 
 use super::{
     host::{Host, Readings},
-    records::Origin,
+    records::DeploymentRecord,
+    records::{Item, Origin},
     workspace::Workspace,
 };
 use crate::read::record::Nodes;
@@ -36,6 +37,15 @@ impl Fleet {
 
     pub(crate) fn is_member(&self, id: NodeId) -> bool {
         self.members.contains_key(&id)
+    }
+
+    /// Returns whether an interrupted deployment has begun to move `item`.
+    pub(crate) fn is_moving(&self, item: &Item) -> bool {
+        self.hosts.values().any(|host| {
+            let Some(copies) = host.copies.get(item) else { return false };
+            host.deployment.pending.is_some()
+                && (copies.parked.is_some() || copies.incoming.is_some())
+        })
     }
 
     pub(crate) fn local(&self) -> &Host {
@@ -73,9 +83,21 @@ impl Fleet {
         join_with_and(self.sorted_names(nodes))
     }
 
+    /// Returns the Unix time in seconds at which the last complete deployment began, or else 0.
+    pub(crate) fn last_deployment(&self) -> i64 {
+        self.hosts.values().map(|host| host.mounts.checked / 1_000_000_000).max().unwrap_or(0)
+    }
+
+    /// Returns the record of a host that the last deployment has reached. Prefers this host, which
+    /// is the last to record the end of its own deployments.
+    pub(crate) fn latest_record(&self) -> &DeploymentRecord {
+        let records = self.others().chain([self.local()]).map(|host| &host.deployment);
+        records.max_by_key(|record| record.revision).expect("this host has a record")
+    }
+
     /// Returns the sequence number of this deployment, which is one more than the highest that any
     /// connected host has recorded.
     pub(crate) fn next_revision(&self) -> u64 {
-        self.hosts.values().map(|host| host.deployment.revision).max().unwrap_or(0) + 1
+        self.latest_record().revision + 1
     }
 }

@@ -22,7 +22,8 @@ use super::{
     container::Container,
     files::DescribedFiles,
     records::{
-        Copies, DataRecord, DeploymentRecord, FilesRecord, ImagesRecord, Item, MountsRecord,
+        Copies, DataRecord, DeploymentRecord, FilesRecord, ImagesRecord, Item, KeptRecord,
+        MountsRecord,
     },
     workspace::Workspace,
 };
@@ -58,6 +59,8 @@ pub(crate) struct Host {
     pub(crate) copies: BTreeMap<Item, Copies>,
     pub(crate) files: FilesRecord,
     pub(crate) images: ImagesRecord,
+    #[serde(default)]
+    pub(crate) kept: KeptRecord,
     pub(crate) mounts: MountsRecord,
 
     #[serde(default)]
@@ -148,6 +151,11 @@ impl Host {
 
     pub(crate) fn content_of(&self, path: &str) -> anyhow::Result<Content> {
         Ok(self.probe(path)?.content)
+    }
+
+    /// Returns whether the host has recorded its copy of `item` as current.
+    pub(crate) fn has_current(&self, item: &Item) -> bool {
+        self.copies.get(item).is_some_and(|copies| copies.current)
     }
 
     pub(crate) fn copies_mut(&mut self, item: &Item) -> &mut Copies {

@@ -61,8 +61,6 @@ pub(crate) struct Identity {
     pub(crate) settings: String,
     /// The digest of its files.
     pub(crate) sources: String,
-    /// Whether this directory is a copy that lacks some of those files.
-    pub(crate) is_incomplete: bool,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -138,6 +136,19 @@ impl Recipes {
 }
 
 impl Recipe {
+    /// Returns whether a build reads a URL, such as that of a Git repository.
+    pub(crate) fn has_remote_context(&self) -> bool {
+        let mut contexts = Vec::new();
+        for build in self.in_place.values().map(|definition| &definition["build"]) {
+            let additional = build["additional_contexts"].as_object().into_iter().flatten();
+            contexts.extend(additional.map(|(_, context)| context).chain([&build["context"]]));
+        }
+
+        let local_starts = ["/", "service:", "docker-image://"];
+        let mut contexts = contexts.into_iter().filter_map(Value::as_str);
+        contexts.any(|context| !local_starts.iter().any(|start| context.starts_with(start)))
+    }
+
     /// Returns the tag under which this recipe builds the image of `service`. Two hosts can have
     /// different builds for one service, so it includes the identity.
     pub(crate) fn draft_tag(&self, service: &str) -> String {

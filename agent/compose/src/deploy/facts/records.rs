@@ -12,10 +12,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::anyhow;
 use serde::{Deserialize, Serialize};
 use weft_executor::{
-    paths::{Paths, text},
+    paths::{Paths, text, text_checksum},
     protocol::files::{self, Versions},
 };
 use weft_model::{CollectTree as _, EndpointId, NodeId};
@@ -27,6 +26,7 @@ pub(crate) const DEPLOYMENT: &str = "deployment.json";
 pub(crate) const DATA: &str = "data.json";
 pub(crate) const FILES: &str = files::RECORD;
 pub(crate) const IMAGES: &str = "images.json";
+pub(crate) const KEPT: &str = "kept.json";
 pub(crate) const MOUNTS: &str = "mounts.json";
 
 /// The hosts of each service.
@@ -48,6 +48,11 @@ pub(crate) enum Item {
 }
 
 impl Item {
+    /// Returns the item at a `path` of the form `./PATH`.
+    pub(crate) fn in_project(path: &Path) -> Self {
+        Self::ProjectPath(path.strip_prefix(".").unwrap_or(path).display().to_string())
+    }
+
     pub(crate) fn contains(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::ProjectPath(outer), Self::ProjectPath(inner))
@@ -241,6 +246,9 @@ impl Copies {
 pub(crate) struct DeploymentRecord {
     /// Counts the deployments that have begun.
     pub(crate) revision: u64,
+    /// The release of the last deployment that has begun. Release 0.9.0 drops it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) release: Option<ReleaseRecord>,
     pub(crate) directory: Option<String>,
     /// The hosts that run services of the project. While a deployment is pending, it also includes
     /// every host that the deployment has connected to.
@@ -261,6 +269,24 @@ pub(crate) struct DeploymentRecord {
     /// The endpoints that a command has drained here.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) drained: BTreeSet<EndpointId>,
+}
+
+/// The version of the project that a deployment brings, and the operator who runs it.
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub(crate) struct ReleaseRecord {
+    /// Git's `HEAD`, if the directory has one.
+    pub(crate) commit: Option<String>,
+    /// Whether a tracked file differed from that commit.
+    #[serde(rename = "edited")]
+    pub(crate) is_edited: bool,
+    /// The services that the command has named. Empty for the whole project.
+    pub(crate) services: Vec<String>,
+    pub(crate) user: String,
+    /// The name of the deploying host.
+    pub(crate) host: String,
+    /// The Unix time of the deployment's start.
+    pub(crate) time: i64,
 }
 
 /// The facts that a repeated command needs to finish a deployment.
@@ -285,7 +311,7 @@ pub(crate) struct Pending {
 #[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(crate) struct FilesRecord {
-    /// The versions that deployments have installed, by path. A file with any other version has
+    /// The versions that deployments have installed, by path. A file with any other content has
     /// been edited on this host.
     #[serde(with = "text::keys")]
     pub(crate) versions: Versions,
@@ -299,10 +325,12 @@ pub(crate) struct FilesRecord {
     /// It counts as unedited, but is not updated or removed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", with = "text::keys")]
     pub(crate) seeded: BTreeMap<PathBuf, String>,
+    /// The checksum of each file that was edited on this host, as the last deployment found it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", with = "text::keys")]
+    pub(crate) edited: BTreeMap<PathBuf, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) origin: Option<Origin>,
-    /// Whether `versions` has only paths that the host had a reason to get. Up to 0.8.0, it got nearly
-    /// the whole directory.
+    /// Whether `versions` has only paths that the host had a reason to get. Only 0.9.0 reads it.
     #[serde(rename = "selective", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_selective: bool,
 }
@@ -321,6 +349,7 @@ impl FilesRecord {
         adopt_entries(&mut self.versions, &other.versions, test);
         adopt_entries(&mut self.owners, &other.owners, test);
         adopt_entries(&mut self.seeded, &other.seeded, test);
+        adopt_entries(&mut self.edited, &other.edited, test);
 
         for paths in self.sent.values_mut() {
             paths.retain(|path| !test(path));
@@ -333,18 +362,11 @@ impl FilesRecord {
         }
     }
 
-    /// Adds the restricted paths of `next`. A copy passes on every recorded file that is not
-    /// restricted, so this must precede the recording of a new secret.
-    pub(crate) fn restrict_as(&mut self, next: &Self) {
-        if let (Some(origin), Some(next)) = (&mut self.origin, &next.origin) {
-            origin.restricted.extend(&next.restricted);
-        }
-    }
-
     pub(crate) fn forget(&mut self, path: &Path) {
         self.versions.remove(path);
         self.owners.remove(path);
         self.seeded.remove(path);
+        self.edited.remove(path);
         for paths in self.sent.values_mut() {
             paths.remove(path);
         }
@@ -362,48 +384,22 @@ fn adopt_entries<T: Clone>(
     }
 }
 
-/// The directory of which this host's is a copy, and what a deployment from the copy cannot find out
-/// by itself.
+/// The directory from which this host has got its files.
 #[derive(Clone, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Origin {
     pub(crate) node: NodeId,
     pub(crate) name: String,
     pub(crate) directory: String,
-    /// The writable paths that are project files, because Git tracks them.
-    #[serde(default)]
-    pub(crate) tracked: Paths,
-    /// The paths that a host gets only if it needs them.
+    /// The paths that the origin has, and that another checkout may lack.
     #[serde(default)]
     pub(crate) restricted: Paths,
     /// The paths that this host needs.
     #[serde(default)]
     pub(crate) needed: Paths,
-    /// The digest of each build's sources, by service.
-    #[serde(default)]
-    pub(crate) sources: BTreeMap<String, String>,
-}
-
-impl Origin {
-    /// Returns the error for a deployment from a copy that needs `what`.
-    pub(crate) fn refusal(&self, what: &str) -> anyhow::Error {
-        let Self { name, directory, .. } = self;
-        anyhow!(
-            "this directory is a copy, and lacks {what}; run this command in {directory} on {name}, \
-             or in another checkout"
-        )
-    }
-
-    pub(crate) fn new(node: NodeId, name: &str, directory: &Path) -> Self {
-        Self {
-            node,
-            name: name.into(),
-            directory: directory.display().to_string(),
-            tracked: Paths::default(),
-            restricted: Paths::default(),
-            needed: Paths::default(),
-            sources: BTreeMap::new(),
-        }
-    }
+    /// Whether this host had the project before its first deployment, so that its directory is more
+    /// than a partial copy.
+    #[serde(default, rename = "independent", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_independent: bool,
 }
 
 /// The content of `images.json`, which tracks the images that deployments have built.
@@ -430,6 +426,45 @@ pub(crate) struct Built {
     /// Whether the image came from a registry, although the project could build it.
     #[serde(rename = "pulled", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_pulled: bool,
+    /// Whether a context was a URL, whose content `sources` does not cover.
+    #[serde(rename = "remote", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_remote: bool,
+}
+
+impl Built {
+    /// Returns whether the image can stand for another build from the same settings and sources.
+    pub(crate) fn is_reusable(&self) -> bool {
+        !self.is_assumed && !self.has_data && !self.is_remote
+    }
+
+    pub(crate) fn has_same_inputs(&self, other: &Self) -> bool {
+        self.settings == other.settings && self.sources == other.sources
+    }
+}
+
+/// The content of `kept.json`. It is no part of `images.json`, from which release 0.9.0 would drop it.
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub(crate) struct KeptRecord {
+    /// The builds that a deployment has replaced, the most recently replaced last.
+    pub(crate) builds: Vec<KeptBuild>,
+}
+
+#[derive(Clone, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct KeptBuild {
+    /// The tag that the image had while its services used it.
+    pub(crate) tag: String,
+    /// The tag that now protects it from `docker image prune`.
+    pub(crate) kept_tag: String,
+    pub(crate) built: Built,
+}
+
+impl KeptBuild {
+    pub(crate) fn new(project: &str, tag: &str, built: Built) -> Self {
+        let digest = text_checksum(&[project, tag, &built.settings, &built.sources].join(" "));
+        let kept_tag = format!("weft.invalid/kept:{project:.100}-{digest:.16}");
+        Self { tag: tag.into(), kept_tag, built }
+    }
 }
 
 /// The content of `mounts.json`, which tracks the files that running containers have read. Times are

@@ -8,6 +8,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weft_executor::paths::{Paths, dotted};
 
+use crate::read::mounts::is_provided_by_host;
+
 /// Temporary names for the new override and the file that it includes. Plain Compose commands do
 /// not load them.
 pub(crate) const NEXT_OVERRIDE: &str = ".weft-next.yaml";
@@ -33,6 +35,10 @@ pub(crate) struct Workspace {
     /// The candidates for the project's directory on a new host. A relative one is in the SSH user's
     /// home.
     pub(crate) remote_directories: Vec<String>,
+    /// The modes of the directory and of its ancestors, innermost first.
+    pub(crate) modes: Vec<u32>,
+    /// The files that Compose reads on this host, once the project's views have been loaded.
+    pub(crate) inputs: Paths,
     /// The services with `pre_stop` or `post_start`, which only Compose runs.
     pub(crate) hooked_services: BTreeSet<String>,
 }
@@ -69,6 +75,13 @@ impl Workspace {
     /// Returns whether `path` leads to the directory or to one of its ancestors.
     pub(crate) fn is_enclosed_by(&self, path: &Path) -> bool {
         self.directory.starts_with(path) || self.enclosing.contains(path)
+    }
+
+    /// Returns the part of the directory that a mount of `path` shows, in the form `./PATH`.
+    pub(crate) fn part_in(&self, path: &Path) -> Option<PathBuf> {
+        // A monitoring tool that mounts `/` is not after the project's files.
+        let is_above = self.is_enclosed_by(path) && !is_provided_by_host(path);
+        if is_above { Some(dotted("")) } else { self.inside(path) }
     }
 
     /// Returns the files that weft generates.

@@ -2,23 +2,18 @@
 //!
 //! An item is a volume or a path with data, and its place is the path at which containers mount it.
 
-mod divergence;
 mod sharing;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    os::unix::fs::MetadataExt as _,
-    path::Path,
-};
+use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use anyhow::Context as _;
 use weft_executor::{
     Connection,
+    paths::dotted,
     protocol::data::{Content, MeasureData, OutlineData, ProbePaths},
+    tree::{self, Visit},
 };
 
-use super::{classes, observer::Observer};
 use crate::{
     deploy::{
         connections::Connections,
@@ -30,7 +25,9 @@ use crate::{
             records::Item,
         },
         plan::data::{
-            DataPlan, Transfer, choices, inventory,
+            DataPlan, Transfer, choices,
+            classes::Classes,
+            inventory,
             survey::{self, Surveyed},
         },
     },
@@ -38,13 +35,9 @@ use crate::{
     read::{git::Git, own_file::file_name, record::Nodes},
 };
 
-pub(super) use self::divergence::add_diverging_hosts;
-
 pub(super) struct Locator<'a> {
     pub(super) placement: &'a Placement<'a>,
     pub(super) git: Option<&'a Git>,
-    /// The items that are data, even if they look like project files.
-    pub(super) written: &'a BTreeSet<Item>,
     pub(super) is_dry_run: bool,
 }
 
@@ -59,21 +52,12 @@ impl Locator<'_> {
             answers: read_answers(&fleet.workspace.directory)?,
             ..DataFacts::default()
         };
-        classes::describe_hosts(self.placement, fleet, self.git, connections)?;
-
-        let mut items = Vec::new();
-        let observer = Observer::new(fleet, self.git, connections);
-        for (item, usage) in inventory::list(self.placement, fleet)? {
-            if !self.written.contains(&item)
-                && let Some(file) =
-                    classes::classify(self.placement.layout.project, &item, &usage, &observer)?
-            {
-                facts.project_files.push(file);
-            } else {
-                items.push(item);
-            }
+        if let Some(git) = self.git {
+            let classes = Classes::new(self.placement.layout, &fleet.workspace)?;
+            facts.tracked = classes.undeclared.iter().flat_map(|path| git.files_in(path)).collect();
         }
 
+        let items: Vec<_> = inventory::list(self.placement, fleet)?.into_keys().collect();
         let readings = connections.read_each(
             fleet.hosts.values(),
             "the state of the data",
@@ -84,30 +68,52 @@ impl Locator<'_> {
             items.iter().try_for_each(|item| survey::reconcile(host, item))?;
         }
 
-        let observer = Observer::new(fleet, self.git, connections);
         for surveyed in survey::survey(self.placement, fleet, &facts)? {
             if surveyed.item.is_path() {
-                facts.paths.insert(surveyed.item.clone(), self.read_path(&surveyed, &observer)?);
+                facts
+                    .paths
+                    .insert(surveyed.item.clone(), self.read_path(&surveyed, fleet, connections)?);
             }
         }
         Ok(facts)
     }
 
-    fn read_path(&self, surveyed: &Surveyed, observer: &Observer<'_>) -> anyhow::Result<DataPath> {
-        let Surveyed { item, usage, .. } = surveyed;
+    fn read_path(
+        &self,
+        surveyed: &Surveyed,
+        fleet: &Fleet,
+        connections: &Connections,
+    ) -> anyhow::Result<DataPath> {
+        let item = &surveyed.item;
         let test = if self.is_dry_run {
             sharing::hosts_with_same_inode
         } else {
             sharing::hosts_that_see_marker
         };
         Ok(DataPath {
-            shared_by: sharing::find(surveyed, observer.connections, test)
+            shared_by: sharing::find(surveyed, connections, test)
                 .with_context(|| format!("cannot test whether hosts share {item}"))?,
-            hosts_with_original: classes::hosts_with_original(item, usage, observer)?,
-            clean_checkouts: classes::clean_checkouts(item, usage, observer)?,
-            diverging_hosts: Nodes::new(),
-            other_checkout: other_checkout(item, observer.fleet.local()),
+            clean_checkouts: self.clean_checkouts(item, fleet)?,
+            other_checkout: other_checkout(item, fleet.local()),
         })
+    }
+
+    /// Returns this host if `item` has exactly Git's files here, such as a `.gitkeep`.
+    fn clean_checkouts(&self, item: &Item, fleet: &Fleet) -> anyhow::Result<Nodes> {
+        let (Item::ProjectPath(path), Some(git)) = (item, self.git) else {
+            return Ok(Nodes::new());
+        };
+        let path = dotted(path);
+        let root = &fleet.workspace.directory;
+        let mut is_clean =
+            git.tracks(&path) && git.clean_files(&path)? == git.files_in(&path).collect();
+
+        // Git cannot track an empty directory, and Docker creates one for each nested mount.
+        tree::walk(root, &path, &mut |entry| {
+            is_clean &= git.tracks(entry) || root.join(entry).read_dir().is_ok();
+            if is_clean { Visit::Include } else { Visit::Skip }
+        })?;
+        Ok(if is_clean { [fleet.here].into() } else { Nodes::new() })
     }
 }
 

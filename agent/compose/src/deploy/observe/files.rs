@@ -5,28 +5,29 @@ use std::{io, path::Path};
 use anyhow::Context as _;
 use weft_executor::{
     paths::{Paths, dotted, normalise},
+    protocol::files::ListFiles,
     tree::{self, Visit, if_present},
 };
 
-use super::{accounts, observer::Observer, origin::DirectoryCopy, recipes};
+use super::{accounts, observer::Observer};
 use crate::{
     deploy::{
         facts::{
             Facts,
             files::{Directory, FileFacts, HostFiles},
+            host::Host,
             records::Item,
         },
         plan::{
             data::DataPlan,
             files::{
                 selection::{self, Selection},
-                tracked_writable,
                 update::leaves_project,
             },
         },
     },
     place::placement::Placement,
-    read::mounts::is_provided_by_host,
+    read::{git::Git, mounts::is_provided_by_host},
 };
 
 /// The limits up to which a directory with data may consist of the operator's files.
@@ -43,16 +44,15 @@ pub(super) fn read(
     let root = &fleet.workspace.directory;
     let mut reader = Reader { facts, placement, observer, root, directory: Directory::default() };
     reader.read_named_paths();
-    reader.read_writable()?;
+    if let Some(git) = observer.git {
+        reader.directory.tracked = Some(git.files_in(Path::new(".")).collect());
+        reader.directory.omitted = omitted(git, &data.declared_files)?;
+    }
     if fleet.hosts.len() + fleet.unreachable.len() == 1 {
         return Ok(FileFacts { directory: reader.directory, ..FileFacts::default() });
     }
 
-    match observer.git {
-        Some(git) => reader.directory.tracked = Some(git.files_in(Path::new(".")).collect()),
-        None => reader.directory.sources = recipes::sources_below(facts, &data.paths)?,
-    }
-    let selection = Selection::new(facts, placement, &data.paths, &reader.directory);
+    let selection = Selection::new(facts, placement, data, &reader.directory);
     reader.read_tree(&selection)?;
     reader.read_deleted(&data.paths)?;
     reader.read_editable(data)?;
@@ -66,14 +66,65 @@ pub(super) fn read(
             let seeded =
                 directory.deleted.iter().filter(|path| host.files.seeded.contains_key(*path));
             let paths = sent.chain(seeded).chain(host.files.versions.keys()).collect();
-            Ok(HostFiles {
+            let mut files = HostFiles {
                 tree: observer.describe(host, paths)?,
                 namesakes: accounts::namesakes(host, connection, &directory.tree)?,
                 store: host.readings.files.store.clone(),
-            })
+                ..HostFiles::default()
+            };
+
+            let request = ListFiles {
+                directory: host.directory.clone(),
+                paths: selection::vacated_on(host, facts, placement, data),
+                skipped: data.paths.clone(),
+            };
+            if !request.paths.is_empty() {
+                add_written(&mut files, host, request, &directory, observer)?;
+            }
+            Ok(files)
         },
     )?;
     Ok(FileFacts { directory, hosts, ..FileFacts::default() })
+}
+
+/// Returns what Git ignores below the `declared` paths. One that is ignored itself goes as a whole,
+/// because the operator has named it.
+fn omitted(git: &Git, declared: &Paths) -> anyhow::Result<Paths> {
+    if declared.is_empty() {
+        return Ok(Paths::default());
+    }
+    let mut ignored = git.ignored()?;
+    ignored.retain(|path| declared.covers(path) && !declared.has_within(path));
+    Ok(ignored)
+}
+
+/// Adds the files that `request` finds on `host`, apart from those that have come from here.
+fn add_written(
+    files: &mut HostFiles,
+    host: &Host,
+    request: ListFiles,
+    directory: &Directory,
+    observer: &Observer<'_>,
+) -> anyhow::Result<()> {
+    let declared = request.paths.clone();
+    let mut found = observer.connections.to(host.id).call(request)?;
+
+    if let Some(git) = observer.git {
+        let sent_whole = git.ignored_among(&declared)?;
+        files.omitted = git.ignored_among(&found)?;
+        files.omitted.retain(|path| !sent_whole.covers(path) && !directory.tree.contains_key(path));
+        found.retain(|path| !files.omitted.contains(path));
+    }
+
+    for (path, entry) in observer.describe(host, found)? {
+        let mut deployed = host.files.versions.get(&path).into_iter().flatten();
+        let is_known = deployed.any(|version| entry.content.is_in(version))
+            || directory.tree.get(&path).is_some_and(|local| local.content == entry.content);
+        if !is_known {
+            files.written.insert(path);
+        }
+    }
+    Ok(())
 }
 
 /// Fills in the facts about this host's directory.
@@ -86,7 +137,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Resolves the paths that the project names, and finds those that a copy lacks.
+    /// Resolves the paths that the project names, and finds those that a second checkout lacks.
     fn read_named_paths(&mut self) {
         let fleet = self.observer.fleet;
         let mut needed = Paths::default();
@@ -110,13 +161,9 @@ impl Reader<'_> {
         self.directory.outside_links =
             on_the_way.filter(|path| self.is_outside_link(path)).collect();
 
-        if let Some(copy) = DirectoryCopy::of(self.observer) {
-            self.directory.is_copy = true;
-            for path in &needed {
-                self.directory.lacking.extend(&copy.lacking_in(path));
-            }
-        } else if let Some(origin) = fleet.other_original() {
-            // The operator may have fetched this directory from a copy, which has only its own files.
+        // A mount of the whole directory gets only the files that Git tracks.
+        needed.remove(Path::new("."));
+        if let Some(origin) = fleet.other_original() {
             let withheld = needed.iter().filter(|path| origin.restricted.covers(path));
             let withheld_below = origin.restricted.iter().filter(|path| needed.covers(path));
             self.directory.lacking = withheld
@@ -143,20 +190,10 @@ impl Reader<'_> {
         !stays_inside && (is_input || !is_on_every_host) && (real.is_file() || real.is_dir())
     }
 
-    fn read_writable(&mut self) -> anyhow::Result<()> {
-        for path in &tracked_writable(self.facts) {
-            self.directory.writable.extend(tree::read(self.root, path, &mut |_| Visit::Include)?);
-        }
-        Ok(())
-    }
-
     fn read_tree(&mut self, selection: &Selection) -> anyhow::Result<()> {
-        let copy = DirectoryCopy::of(self.observer);
         let unread = &mut self.directory.unread;
         self.directory.tree = tree::read(self.root, Path::new("."), &mut |path| {
-            let is_outdated =
-                copy.is_some_and(|copy| copy.lacks(path) && !copy.origin.needed.has_within(path));
-            let visit = if is_outdated { Visit::Skip } else { selection.visit(path) };
+            let visit = selection.visit(path);
             if visit == Visit::Skip {
                 unread.insert(path);
             }
@@ -167,11 +204,9 @@ impl Reader<'_> {
 
     /// Finds the paths that some host once got, and that this directory no longer has.
     fn read_deleted(&mut self, data: &Paths) -> anyhow::Result<()> {
-        let copy = DirectoryCopy::of(self.observer);
         let records = self.observer.fleet.others().map(|host| &host.files);
         for path in records.flat_map(|record| record.versions.keys().chain(record.seeded.keys())) {
-            let is_known = self.directory.tree.contains_key(path) || data.covers(path);
-            if is_known || copy.is_some_and(|copy| copy.lacks(path)) {
+            if self.directory.tree.contains_key(path) || data.covers(path) {
                 continue;
             }
 

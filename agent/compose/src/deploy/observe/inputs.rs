@@ -22,6 +22,8 @@ pub(super) struct Inputs {
     pub(super) inside: Paths,
     /// The named files that do not exist. Each path is absolute, or relative to the project.
     pub(super) absent: Paths,
+    /// Whether a Compose file names any other file, wherever that is.
+    pub(super) names_files: bool,
 }
 
 /// Searches the [mirror] whose root directory is `root`, from which `program` reads the project.
@@ -39,13 +41,19 @@ pub(super) fn find(
         files: Vec::new(),
     };
     for name in &workspace.originals {
-        search.add_file(dotted(name), dotted(""));
+        search.add_file(ComposeFile {
+            path: dotted(name),
+            base: dotted(""),
+            env_files: Vec::new(),
+        });
     }
 
     let mut read_count = 0;
     while let Some(file) = search.files.get(read_count).cloned() {
         let references = References::read(&directory.join(&file.path))
-            .and_then(|references| references.interpolated(program, &directory))
+            .and_then(|references| {
+                references.interpolated(&file.program(program, &directory), &directory)
+            })
             .with_context(|| format!("cannot find the files that {} names", file.path.display()))?;
         search.follow(&references, &file);
         read_count += 1;
@@ -65,6 +73,23 @@ struct ComposeFile {
     path: PathBuf,
     /// The directory to which the names in the file are relative.
     base: PathBuf,
+    /// The files with the variables of the includes that lead to it, innermost first.
+    env_files: Vec<PathBuf>,
+}
+
+impl ComposeFile {
+    /// Returns a program that also has the variables of this file's includes. Those of the including
+    /// project take precedence, so their files come last.
+    fn program(&self, main: &Program, directory: &Path) -> Program {
+        let mut program = main.merging("");
+        if !self.env_files.is_empty() {
+            let given = &mut program.project_options.env_file;
+            let default = given.is_empty().then(|| dotted(".env"));
+            let files = self.env_files.iter().chain(&default).map(|file| directory.join(file));
+            given.splice(..0, files.filter(|file| file.is_file()));
+        }
+        program
+    }
 }
 
 impl Search<'_> {
@@ -77,7 +102,7 @@ impl Search<'_> {
             if let Some(path) = self.locate(name, file) {
                 self.inputs.inside.insert(&path);
                 let base = dotted(path.with_file_name(""));
-                self.add_file(path, base);
+                self.add_file(ComposeFile { path, base, env_files: file.env_files.clone() });
             }
         }
         for include in &references.includes {
@@ -88,30 +113,31 @@ impl Search<'_> {
     /// An included project's directory is that of its first file by default. Compose reads the `.env`
     /// there, unless the entry names other files.
     fn follow_include(&mut self, include: &Include, file: &ComposeFile) {
-        let mut base = include.project_directory.first().and_then(|name| {
+        let directory = include.project_directory.first().and_then(|name| {
             let directory = self.workspace.directory.join(&file.base).join(self.unmirrored(name));
             self.workspace.inside(&normalise(&directory))
         });
 
-        for name in &include.paths {
-            if let Some(path) = self.locate(name, file) {
-                let base = base.get_or_insert_with(|| dotted(path.with_file_name("")));
-                self.inputs.inside.insert(&path);
-                self.add_file(path, base.clone());
-            }
-        }
+        let paths: Vec<_> =
+            include.paths.iter().filter_map(|name| self.locate(name, file)).collect();
+        let base = directory.or_else(|| Some(dotted(paths.first()?.with_file_name(""))));
 
+        let mut env_files: Vec<_> =
+            include.env_files.iter().filter_map(|name| self.locate(name, file)).collect();
         if include.env_files.is_empty() {
-            self.inputs.inside.extend(base.map(|base| base.join(".env")));
+            env_files.extend(base.as_ref().map(|base| base.join(".env")));
         }
-        for name in &include.env_files {
-            let path = self.locate(name, file);
-            self.inputs.inside.extend(path);
+        self.inputs.inside.extend(env_files.iter().chain(&paths));
+
+        let Some(base) = base else { return };
+        env_files.retain(|path| !file.env_files.contains(path));
+        env_files.extend_from_slice(&file.env_files);
+        for path in paths {
+            self.add_file(ComposeFile { path, base: base.clone(), env_files: env_files.clone() });
         }
     }
 
-    fn add_file(&mut self, path: PathBuf, base: PathBuf) {
-        let file = ComposeFile { path, base };
+    fn add_file(&mut self, file: ComposeFile) {
         if !self.files.contains(&file) {
             self.files.push(file);
         }
@@ -120,6 +146,7 @@ impl Search<'_> {
     /// Returns the file in the project that `name` means, and notes if it leads nowhere. If the file's
     /// base lacks it, the file's own directory and the project's are tried too.
     fn locate(&mut self, name: &str, file: &ComposeFile) -> Option<PathBuf> {
+        self.inputs.names_files = true;
         let name = self.unmirrored(name);
         let candidates = [file.base.clone(), file.path.with_file_name(""), dotted("")]
             .map(|directory| dotted(directory.join(&name)));
@@ -282,7 +309,8 @@ services:
             files: Vec::new(),
         };
 
-        let file = ComposeFile { path: dotted("compose.yaml"), base: dotted("") };
+        let file =
+            ComposeFile { path: dotted("compose.yaml"), base: dotted(""), env_files: Vec::new() };
         search.follow(&References::parse(main).unwrap(), &file);
         for file in search.files.clone() {
             search.follow(&References::parse(part).unwrap(), &file);

@@ -74,7 +74,7 @@ pub(super) fn read_directory(
             // This host comes last, so its time stays.
             if root.join(path).is_dir() {
                 let changed =
-                    if host == fleet.here { last_change(root, path, &watched, git)? } else { 0 };
+                    if host == fleet.here { last_change(facts, path, &watched, git)? } else { 0 };
                 mounted.directories.insert(path.clone(), changed);
             }
         }
@@ -135,19 +135,25 @@ pub(super) fn read_copied_contents(
 
 /// Returns the Unix time in nanoseconds of the operator's last change in a mounted directory.
 fn last_change(
-    root: &Path,
+    facts: &Facts,
     directory: &Path,
     watched: &WatchedPaths<'_>,
     git: Option<&Git>,
 ) -> anyhow::Result<i64> {
-    // Where a service can write, only the files that Git tracks are known to be the operator's.
+    let root = &facts.fleet.workspace.directory;
+    let omitted = &facts.files.directory.omitted;
+
+    // Where a service can write without a declaration, only the files that Git tracks are known to be
+    // the operator's.
     let is_writable = watched.writer(directory) == Writer::Either;
     let git = git.filter(|_| is_writable);
 
     let entries = tree::walk(root, directory, &mut |path| {
         let name = file_name(path);
-        let is_foreign =
-            name == ".git" || name.starts_with(DRAFT_PREFIX) || watched.unwatched.covers(path);
+        let is_foreign = name == ".git"
+            || name.starts_with(DRAFT_PREFIX)
+            || watched.unwatched.covers(path)
+            || (path != directory && omitted.contains(path));
         if is_foreign || git.is_some_and(|git| !git.tracks(path)) || is_closed(&root.join(path)) {
             Visit::Skip
         } else if path == directory {

@@ -6,26 +6,16 @@ pub(crate) mod context;
 mod dockerfile;
 mod dockerignore;
 
-use std::{collections::BTreeSet, path::Path};
+use std::collections::BTreeSet;
 
-use weft_executor::{
-    paths::{Paths, dotted},
-    protocol::images::canonical_tag,
-};
+use weft_executor::protocol::images::canonical_tag;
 use weft_model::{CollectTree as _, NodeId};
 
-use self::{
-    context::Filter,
-    exposure::{Holdings, overlap},
-    recipe::Reader,
-};
+use self::{exposure::Holdings, recipe::Reader};
 use super::observer::Observer;
 use crate::{
     deploy::{
-        facts::{
-            Facts,
-            recipes::{Context, Recipes},
-        },
+        facts::{Facts, recipes::Recipes},
         plan::{baseline::Baseline, data::DataPlan, images::demands, workload::WorkloadInput},
     },
     place::placement::Placement,
@@ -54,7 +44,7 @@ pub(super) fn read(
         }
 
         let view = views.of(host);
-        let reader = Reader { view, observer, holdings: &Holdings::new(view, data, observer) };
+        let reader = Reader { view, holdings: &Holdings::new(view, data, observer) };
         add(&reader, &tags, host, &mut recipes)?;
 
         // A base may belong to a service that runs nowhere.
@@ -85,7 +75,7 @@ fn add(
     Ok(())
 }
 
-/// Includes the services outside the scope, because each copy of the directory records their sources.
+/// Includes the services outside the scope, because a move can take their images to other hosts.
 fn services_to_read(
     facts: &Facts,
     placement: &Placement<'_>,
@@ -98,34 +88,4 @@ fn services_to_read(
     let mut services = &views.local.enabled | running;
     services.extend(input.workload(&Recipes::default())?.created.into_values().flatten());
     Ok(services)
-}
-
-/// Lists the sources in the build contexts that are subdirectories of the project. `data` is relative.
-pub(super) fn sources_below(facts: &Facts, data: &Paths) -> anyhow::Result<Paths> {
-    let workspace = &facts.fleet.workspace;
-
-    let mut sources = Paths::default();
-    for build in
-        facts.views.local.project.services.values().filter_map(|service| service.build.as_ref())
-    {
-        let main = build["context"].as_str();
-        let dockerfile =
-            main.zip(build["dockerfile"].as_str()).map(|(root, name)| Path::new(root).join(name));
-        let additional = build["additional_contexts"].as_object().into_iter().flatten();
-
-        for root in main.into_iter().chain(additional.filter_map(|(_, root)| root.as_str())) {
-            let inside = workspace.inside(Path::new(root));
-            let Some(inside) = inside.filter(|path| path != Path::new(".")) else { continue };
-
-            let context = Context {
-                root: root.into(),
-                dockerfile: dockerfile.clone().filter(|_| Some(root) == main),
-                writable: data.iter().filter_map(|path| overlap(&inside, path)).collect(),
-                ..Context::default()
-            };
-            let tree = Filter::open(&context)?.survey(&context)?.sources;
-            sources.extend(tree.keys().map(|path| dotted(inside.join(path))));
-        }
-    }
-    Ok(sources)
 }

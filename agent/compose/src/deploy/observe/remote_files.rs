@@ -4,16 +4,21 @@
 //! questions about those paths need no further request. A large record does not travel either,
 //! because this host keeps the text that it last wrote.
 
+use std::sync::Arc;
+
 use anyhow::Context as _;
 use weft_executor::{
     Connection, cache,
-    paths::{Paths, text_checksum},
+    paths::{Paths, dotted, text_checksum},
     protocol::files::{ChecksumRecord, DescribeFiles, Versions, versions_checksum},
     tree::Tree,
 };
 use weft_model::NodeId;
 
-use crate::deploy::facts::{files::DescribedFiles, host::Host, records::FilesRecord};
+use crate::deploy::{
+    connections::Connections,
+    facts::{files::DescribedFiles, fleet::Fleet, host::Host, records::FilesRecord},
+};
 
 /// Returns the text of the host's record, if this host has cached that version.
 pub(super) fn cached_record(
@@ -25,17 +30,29 @@ pub(super) fn cached_record(
     Ok((connection.call(ChecksumRecord)? == text_checksum(&text)).then_some(text))
 }
 
-/// Describes the recorded paths and `paths`, and searches `searched` for any other file.
-pub(super) fn describe_with_record(
+/// Describes each host's recorded files and Compose files. That one request usually answers all later
+/// questions about the host's files.
+pub(super) fn describe_hosts(fleet: &mut Fleet, connections: &Connections) -> anyhow::Result<()> {
+    let paths: Paths = fleet.workspace.compose_inputs().map(dotted).collect();
+    let described =
+        connections.read_each(fleet.others(), "the project's files", |host, connection| {
+            describe_with_record(host, connection, paths.clone())
+        })?;
+
+    for (id, files) in described {
+        fleet.hosts.entry(id).and_modify(|host| host.readings.files = Arc::new(files));
+    }
+    Ok(())
+}
+
+fn describe_with_record(
     host: &Host,
     connection: &Connection,
     mut paths: Paths,
-    searched: Paths,
 ) -> anyhow::Result<DescribedFiles> {
     let recorded = &host.files.versions;
     paths.retain(|path| !recorded.contains_key(path));
-    let request =
-        DescribeFiles { directory: host.directory.clone(), paths, recorded: None, searched };
+    let request = DescribeFiles { directory: host.directory.clone(), paths, recorded: None };
 
     if let Some(described) = ask(connection, request.clone(), recorded)? {
         return Ok(described);
@@ -80,14 +97,11 @@ fn ask(
 ) -> anyhow::Result<Option<DescribedFiles>> {
     request.recorded = (!recorded.is_empty()).then(|| versions_checksum(recorded));
     let paths = request.paths.iter().chain(recorded.keys()).collect();
-    let searched = request.searched.clone();
 
     let Some(description) = connection.call(request)? else { return Ok(None) };
     Ok(Some(DescribedFiles {
         paths,
         tree: description.entries.expand(recorded).context("cannot parse a recorded version")?,
-        searched,
-        with_other_files: description.with_other_files,
         store: description.store,
     }))
 }

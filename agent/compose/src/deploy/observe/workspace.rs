@@ -4,27 +4,17 @@ use std::{
     collections::BTreeSet,
     env,
     path::{self, Path, PathBuf},
-    process::Command,
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::Context as _;
 use serde_json::Value;
+use weft_executor::{ancestors, paths::Paths};
 use weft_model::CollectTree as _;
-use weft_terminal::output::join_with_and;
 
 use crate::{
     deploy::facts::workspace::Workspace,
-    read::{
-        files::Files,
-        program::{Program, stdout},
-        project::Project,
-    },
+    read::{files::Files, program::Program, project::Project},
 };
-
-/// The variables on which a project may depend, because every login sets them, or because they only
-/// select the Docker client and daemon.
-const LOGIN_VARIABLES: [&str; 7] =
-    ["PATH", "HOME", "PWD", "USER", "LOGNAME", "DOCKER_CONFIG", "DOCKER_HOST"];
 
 /// Resolves the project's files relative to its directory. Fails if one is outside the
 /// directory, unless it is an env file with an absolute path.
@@ -75,6 +65,9 @@ pub(crate) fn read(
         aliases,
         enclosing: paths,
         hooked_services,
+        modes: ancestors::modes(&directory)
+            .with_context(|| format!("cannot read {}", directory.display()))?,
+        inputs: Paths::default(),
         remote_directories: remote_directories(&directory),
         originals: files.originals.iter().map(inside).collect::<Result<_, _>>()?,
         override_name: inside(&files.override_file()?.path)?,
@@ -129,76 +122,4 @@ pub(crate) fn relative(path: &Path, directory: &Path) -> Option<String> {
         return None;
     }
     below.to_str().map(String::from)
-}
-
-/// Fails if the project depends on this shell, whose variables the other hosts do not get.
-pub(crate) fn refuse_shell_variables(program: &Program) -> anyhow::Result<()> {
-    let docker_host = env::var("DOCKER_HOST").unwrap_or_default();
-    ensure!(
-        docker_host.is_empty() || docker_host.starts_with("unix://"),
-        "DOCKER_HOST selects another machine; unset it, and run this command on a host of the cluster"
-    );
-
-    // Find the variables that matter by unsetting them, and comparing Compose's configuration.
-    let all_names: Vec<String> =
-        env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect();
-    let names: Vec<&str> = all_names
-        .iter()
-        .map(String::as_str)
-        .filter(|name| !LOGIN_VARIABLES.contains(name))
-        .collect();
-    let mut in_use = variables_in_use(program, &configuration(program, &[]), &names);
-
-    // Check these variables directly. Unsetting them never changes the configuration above, which
-    // comes from named files, has all profiles, and lacks the names of images and containers.
-    for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_COMPATIBILITY"] {
-        if env::var_os(name).is_some_and(|value| !value.is_empty()) && !in_use.contains(&name) {
-            in_use.push(name);
-        }
-    }
-
-    if !in_use.is_empty() {
-        bail!(
-            "the project depends on {} in this shell, which other hosts do not get; move each value to .env",
-            join_with_and(in_use)
-        );
-    }
-    Ok(())
-}
-
-/// Returns the variables without which the configuration differs from `expected`, by bisection.
-fn variables_in_use<'a>(
-    program: &Program,
-    expected: &Option<String>,
-    names: &[&'a str],
-) -> Vec<&'a str> {
-    if names.is_empty() || configuration(program, names) == *expected {
-        return Vec::new();
-    }
-    if names.len() == 1 {
-        return names.to_vec();
-    }
-
-    let (first, second) = names.split_at(names.len() / 2);
-    let found =
-        [variables_in_use(program, expected, first), variables_in_use(program, expected, second)]
-            .concat();
-    // Unsetting both halves changes the configuration, but unsetting only one may not, as with
-    // `${A:-$B}`. Report all the names in that case.
-    if found.is_empty() { names.to_vec() } else { found }
-}
-
-/// Returns the output of `docker compose config` with the variables in `without` unset, or `None`
-/// if the command fails.
-fn configuration(program: &Program, without: &[&str]) -> Option<String> {
-    let compose = program.plain_command().option(
-        "file",
-        program.project_options.file.iter().map(|file| file.display()).collect::<Vec<_>>(),
-    );
-    let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("{compose} --profile '*' config || {compose} config")]);
-    for name in without {
-        shell.env_remove(name);
-    }
-    stdout(&mut shell)
 }

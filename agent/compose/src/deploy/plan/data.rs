@@ -1,40 +1,34 @@
 //! Plans where the services' data goes.
 //!
-//! An item is a volume or a path with data. The [`inventory`] lists the items, the [`survey`] derives
-//! their state on each host, and the [`planner`] decides how each reaches its services' hosts.
+//! An item is a volume or a path with data. The [`classes`] say which paths those are, the
+//! [`inventory`] lists the items, the [`survey`] derives their state on each host, and the
+//! [`planner`] decides how each reaches its services' hosts.
 
 mod guards;
-mod project_files;
+mod departed;
+mod undeclared;
 pub(crate) mod choices;
 pub(crate) mod survey;
 pub(crate) mod inventory;
+pub(crate) mod classes;
 pub(crate) mod planner;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use weft_executor::paths::{Paths, dotted};
 use weft_model::{CollectTree as _, NodeId};
 
-use self::{
-    inventory::{Use, is_storage},
-    planner::Action,
-    survey::Surveyed,
-};
+use self::{classes::Classes, inventory::is_storage, planner::Action, survey::Surveyed};
 use crate::{
-    deploy::facts::{
-        data::{DataFacts, ProjectFile},
-        fleet::Fleet,
-        records::Item,
-        workspace::Workspace,
-    },
-    place::{placement::Placement, volumes},
+    deploy::facts::{data::DataFacts, fleet::Fleet, records::Item, workspace::Workspace},
+    place::placement::Placement,
 };
 
 pub(crate) struct DataPlan {
     pub(crate) items: Vec<Surveyed>,
-    /// The uses of the writable paths that are deployed like the project's other files.
-    pub(crate) project_file_uses: BTreeMap<Item, Use>,
+    /// The mounted paths that are declared as files.
+    pub(crate) declared_files: Paths,
     /// The paths in the project's directory that hold data.
     pub(crate) paths: Paths,
     /// The paths that were data, and are now among the project's files.
@@ -59,6 +53,9 @@ impl DataPlan {
         fleet: &Fleet,
         facts: &DataFacts,
     ) -> anyhow::Result<Self> {
+        let classes = Classes::new(placement.layout, &fleet.workspace)?;
+        undeclared::refuse(placement, fleet, &classes, &facts.tracked)?;
+
         let mut items = survey::survey(placement, fleet, facts)?;
         for surveyed in &items {
             guards::check_directory(&surveyed.item, facts)?;
@@ -74,15 +71,11 @@ impl DataPlan {
         }
 
         let former_items = former_data(placement, &items, fleet);
-        project_files::refuse_dragged_data(placement, &items)?;
-        project_files::refuse_departed(&former_items, fleet)?;
+        departed::refuse(&former_items, fleet)?;
 
-        let mut project_file_uses = inventory::list(placement, fleet)?;
-        project_file_uses
-            .retain(|item, _| facts.project_files.iter().any(|file| file.item == *item));
         Ok(Self {
-            project_file_uses,
-            paths: data_paths(placement, &facts.project_files, &former_items, fleet),
+            paths: data_paths(classes.data, &former_items, fleet),
+            declared_files: classes.files,
             former_items,
             stateful: stateful_services(placement, &items, &fleet.workspace),
             items,
@@ -147,22 +140,8 @@ fn former_data(placement: &Placement<'_>, items: &[Surveyed], fleet: &Fleet) -> 
     recorded.into_iter().filter(is_former).cloned().collect()
 }
 
-/// Returns the paths in the project's directory that hold data, and so must not be copied with the
-/// project's files. A path remains data after its service is removed.
-fn data_paths(
-    placement: &Placement<'_>,
-    project_files: &[ProjectFile],
-    former_data: &[Item],
-    fleet: &Fleet,
-) -> Paths {
-    let workspace = &fleet.workspace;
-    let inputs: Paths = workspace.compose_inputs().map(dotted).collect();
-    let files: Paths = project_files.iter().map(|file| &file.path).collect();
-
-    let mut paths: Paths =
-        volumes::exclusions(placement.layout, &workspace.directory).iter().map(dotted).collect();
-    paths.retain(|path| !inputs.contains(path) && !files.covers(path));
-
+/// Adds the recorded data to `paths`, because a path remains data after its service is removed.
+fn data_paths(mut paths: Paths, former_data: &[Item], fleet: &Fleet) -> Paths {
     for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
         if let Item::ProjectPath(path) = item
             && !former_data.contains(item)

@@ -9,7 +9,7 @@ pub(crate) mod update;
 
 use std::{collections::BTreeMap, path::Path};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use weft_executor::{
     paths::{Paths, dotted},
     tree::{Entry, Tree},
@@ -20,29 +20,33 @@ use self::{
     selection::Selection,
     update::{Comparison, Update},
 };
-use super::data::{DataPlan, inventory};
+use super::data::DataPlan;
 use crate::{
     deploy::facts::{
         Facts,
-        data::Evidence,
         files::{Directory, HostFiles},
         host::Host,
-        records::{FilesRecord, Origin},
+        records::Origin,
     },
     place::placement::Placement,
 };
 
-/// Returns the update of each host other than this one. Fails if this directory is a copy, and lacks
-/// a file that a host needs.
+/// Returns the update of each host other than this one. Fails if this directory cannot give a host
+/// the files that it needs.
 pub(crate) fn updates(
     facts: &Facts,
     placement: &Placement<'_>,
     data: &DataPlan,
 ) -> anyhow::Result<BTreeMap<NodeId, Update>> {
     let directory = &facts.files.directory;
-    let selection = Selection::new(facts, placement, &data.paths, directory);
-    let planner = Planner { facts, placement, directory, data: &data.paths, selection };
-    facts.fleet.hosts.values().try_for_each(|host| planner.check_copy(host))?;
+    if directory.tracked.is_none() {
+        refuse_copy(facts.fleet.local())?;
+        refuse_directory_mounts(facts, placement)?;
+    }
+
+    let selection = Selection::new(facts, placement, data, directory);
+    let planner = Planner { facts, directory, data, selection };
+    facts.fleet.hosts.values().try_for_each(|host| planner.refuse_lacking(host))?;
 
     let mut updates = BTreeMap::new();
     for (id, files) in &facts.files.hosts {
@@ -51,46 +55,64 @@ pub(crate) fn updates(
     Ok(updates)
 }
 
-/// Returns this host's record, in which its tracked writable files count as deployed. An uncommitted
-/// edit that has been deployed then stays a project file when its service comes to this host.
-pub(crate) fn local_record(facts: &Facts) -> FilesRecord {
-    let mut record = facts.fleet.local().files.clone();
-    for (path, entry) in &facts.files.directory.writable {
-        record.versions.insert(path.clone(), [entry.version()].into());
+/// Fails if a deployment has created the directory `here`, which must not be a Git checkout.
+pub(crate) fn refuse_copy(here: &Host) -> anyhow::Result<()> {
+    let is_deployed = here.deployment.directory.as_ref() == Some(&here.directory);
+    match &here.files.origin {
+        Some(Origin { name, directory, is_independent: false, .. }) if is_deployed => bail!(
+            "a deployment has created this directory, so it has only the files that this host needs; \
+             run this command in {directory} on {name}. To deploy from here instead, restore the \
+             whole project here from Git or a backup, and run `git init`"
+        ),
+        _ => Ok(()),
     }
-    record
 }
 
-/// Returns the writable paths that are project files because Git tracks them.
-pub(crate) fn tracked_writable(facts: &Facts) -> Paths {
-    let files = facts.data.project_files.iter();
-    files.filter(|file| file.evidence == Evidence::Tracked).map(|file| &file.path).collect()
+/// Fails if a service on another host mounts the project's directory. Only Git could tell which of
+/// its files belong to the project.
+fn refuse_directory_mounts(facts: &Facts, placement: &Placement<'_>) -> anyhow::Result<()> {
+    for host in facts.fleet.others() {
+        let view = facts.views.of(host.id);
+        let services = view.project.services_where(|name, _| {
+            placement.record.places(name, host.id) && !placement.is_dormant(name)
+        });
+        for name in services {
+            ensure!(
+                !selection::mounted_by(view, [name], &facts.fleet.workspace)
+                    .contains(Path::new(".")),
+                "{name} mounts the project's whole directory, and without Git weft cannot tell which \
+                 files {} may get; run `git init`, and `git add` the files that {name} needs, or \
+                 mount only a subdirectory",
+                host.name
+            );
+        }
+    }
+    Ok(())
 }
 
 struct Planner<'a> {
     facts: &'a Facts,
-    placement: &'a Placement<'a>,
     directory: &'a Directory,
-    data: &'a Paths,
+    data: &'a DataPlan,
     selection: Selection,
 }
 
 impl Planner<'_> {
-    /// Fails if this directory is a copy that lacks a path which `host` needs and has not got yet.
-    fn check_copy(&self, host: &Host) -> anyhow::Result<()> {
+    /// Fails if this directory lacks a path of the last deployment's, which `host` needs and has not
+    /// got yet. A fresh clone has no secrets, for example.
+    fn refuse_lacking(&self, host: &Host) -> anyhow::Result<()> {
         let fleet = &self.facts.fleet;
-        let origin = self.origin().or_else(|| fleet.other_original());
-        let Some(origin) = origin.filter(|origin| origin.node != host.id) else { return Ok(()) };
+        let origin = fleet.other_original().filter(|origin| origin.node != host.id);
+        let Some(origin) = origin else { return Ok(()) };
 
-        let mut awaited = self.selection.needed[&host.id].clone();
+        let mut awaited = self.selection.needs[&host.id].paths.clone();
         awaited.retain(|path| {
             let origin = host.files.origin.as_ref();
             let has_received = origin.is_some_and(|origin| origin.needed.covers(path));
-            !has_received && !self.data.covers(path)
+            !has_received && !self.data.paths.covers(path)
         });
         let mut lacking = self.directory.lacking.clone();
         lacking.retain(|path| awaited.covers(path));
-
         if lacking.is_empty() {
             return Ok(());
         }
@@ -101,24 +123,15 @@ impl Planner<'_> {
             "this directory lacks {what}; restore that from a backup, because the original was on {}",
             origin.name
         );
-        ensure!(
-            self.directory.is_copy,
-            "this directory lacks {what}; copy that from {} on {}",
-            origin.directory,
-            origin.name
-        );
-        Err(origin.refusal(&what))
+        bail!("this directory lacks {what}; copy that from {} on {}", origin.directory, origin.name)
     }
 
     fn update(&self, host: &Host, files: &HostFiles) -> Update {
         let comparison = self.compare(host, files);
         let mut update = comparison.plan();
 
-        update.record.origin = self.origin_for(host, &update.left);
-        // A copy that an earlier release has made passes its surplus on.
-        let passes_no_surplus = self.facts.fleet.local().files.is_selective;
-        update.record.is_selective |=
-            !self.directory.is_copy || (host.files.versions.is_empty() && passes_no_surplus);
+        update.record.origin = Some(self.origin_for(host, files));
+        update.record.is_selective = true;
         update.store.clone_from(&files.store);
 
         let inputs = &self.facts.views.of(host.id).inputs;
@@ -134,37 +147,34 @@ impl Planner<'_> {
     fn compare(&self, host: &Host, files: &HostFiles) -> Comparison {
         let fleet = &self.facts.fleet;
         let wanted = self.wanted(host, files);
-        let surplus = self.surplus(host, &wanted);
+        let surplus = self.surplus(host);
 
         // A file that has come as data is only relevant while a service mounts it.
         let mut deleted = self.directory.deleted.clone();
         deleted.retain(|path| {
             let is_mounted_copy = host.files.seeded.contains_key(path)
-                && self.selection.needed[&host.id].covers(path);
+                && self.selection.needs[&host.id].paths.covers(path);
             (host.files.versions.contains_key(path) || is_mounted_copy) && !surplus.contains(path)
         });
 
-        let safe_paths = self.can_write_everything(host, files).then(|| self.safe_paths(host.id));
-        let mut writable: Paths =
-            self.facts.data.project_files.iter().map(|file| &file.path).collect();
-        if safe_paths.is_some() {
-            writable.insert(".");
-        }
+        let writable = self.facts.views.of(host.id).project.writable_paths().into_iter();
+        let writable =
+            writable.filter_map(|path| fleet.workspace.part_in(Path::new(path))).collect();
 
         Comparison {
             wanted,
             remote: files.tree.clone(),
             record: host.files.clone(),
+            last_deployment: fleet.last_deployment(),
             sender: format!("{}:{}", fleet.here, fleet.workspace.directory.display()),
             login: host.system.login,
             compose_files: fleet.workspace.originals.iter().map(dotted).collect(),
             mounted: self.selection.mounted.clone(),
             writable,
-            data: self.data.clone(),
+            data: self.data.paths.clone(),
             deleted,
             ignored: self.directory.ignored.clone(),
             surplus,
-            safe_paths,
         }
     }
 
@@ -187,65 +197,35 @@ impl Planner<'_> {
         wanted
     }
 
-    /// Returns the recorded paths that `host` has only because a release before this one sent nearly
-    /// everything. A copy cannot tell, because it has received the same.
-    fn surplus(&self, host: &Host, wanted: &Tree) -> Paths {
-        if host.files.is_selective || self.directory.is_copy {
-            return Paths::default();
-        }
-
-        let needed = &self.selection.needed[&host.id];
-        let recorded = host.files.versions.keys();
-        recorded
-            .filter(|path| !wanted.contains_key(*path) && !needed.overlaps(path))
-            .filter(|path| !self.selection.is_excluded(path))
-            .collect()
-    }
-
-    /// Returns whether a service on `host` can write the whole directory, or could do so earlier.
-    fn can_write_everything(&self, host: &Host, files: &HostFiles) -> bool {
-        let mut mounts = host.own_containers().flat_map(|container| &container.mounts);
-        let is_written = mounts.any(|mount| mount.is_writable && mount.source == host.directory);
-
-        let has_files = files.tree.keys().any(|path| path != Path::new("."));
-        let writers = inventory::hosts_that_write(self.placement, &self.facts.fleet.workspace);
-        is_written || (writers.contains(&host.id) && has_files)
-    }
-
-    /// Returns the files that Git tracks or Compose reads. In a directory that a service can write,
-    /// any other may be its data: a database would replay a journal that was copied from here.
-    fn safe_paths(&self, host: NodeId) -> Paths {
-        let mut paths = self.facts.views.of(host).inputs.clone();
-        paths.extend(self.directory.tracked.iter().flatten());
+    /// Returns the recorded paths that `host` no longer needs.
+    fn surplus(&self, host: &Host) -> Paths {
+        let mounts_directory = self.selection.needs[&host.id].mounts_directory;
+        let mut paths: Paths = host.files.versions.keys().collect();
+        paths.retain(|path| {
+            // A service that mounts the directory must not keep running deleted code.
+            let is_deletion = mounts_directory && self.directory.deleted.contains(path);
+            let has_data = self.selection.is_excluded(path) || self.data.paths.has_within(path);
+            !(self.selection.sends(host.id, path) || is_deletion || has_data)
+        });
         paths
     }
 
-    /// Returns the original of this directory, if it is a copy.
-    fn origin(&self) -> Option<&Origin> {
-        self.facts.fleet.local().files.origin.as_ref().filter(|_| self.directory.is_copy)
-    }
-
-    /// Returns what a deployment from the host's copy must know about this directory. `left` has
-    /// the deleted files that stay there, which the copy must not pass on.
-    fn origin_for(&self, host: &Host, left: &Paths) -> Option<Origin> {
+    /// Returns what a deployment from another directory must know about this one.
+    fn origin_for(&self, host: &Host, files: &HostFiles) -> Origin {
         let fleet = &self.facts.fleet;
-        let mut origin = match self.origin() {
-            Some(origin) if origin.node == host.id => return None,
-            Some(origin) => origin.clone(),
-            None => Origin::new(fleet.here, &fleet.local().name, &fleet.workspace.directory),
+        let main = dotted(&fleet.workspace.originals[0]);
+        let is_independent = match &host.files.origin {
+            Some(earlier) => earlier.is_independent,
+            None => files.tree.contains_key(&main) && !host.files.versions.contains_key(&main),
         };
 
-        origin.tracked = tracked_writable(self.facts);
-        origin.restricted = self.selection.restricted(self.directory);
-        origin.restricted.extend(left);
-        origin.needed = self.selection.needed[&host.id].clone();
-        for (_, recipe) in self.facts.recipes.on(fleet.here) {
-            origin.sources.insert(recipe.service.clone(), recipe.identity.sources.clone());
-
-            // No host gets the sources that are in a path with data.
-            let mounts = recipe.mounted_sources.iter();
-            origin.restricted.extend(mounts.filter_map(|mount| fleet.workspace.inside(mount)));
+        Origin {
+            node: fleet.here,
+            name: fleet.local().name.clone(),
+            directory: fleet.workspace.directory.display().to_string(),
+            restricted: self.selection.restricted(self.directory),
+            needed: self.selection.needs[&host.id].paths.clone(),
+            is_independent,
         }
-        Some(origin)
     }
 }

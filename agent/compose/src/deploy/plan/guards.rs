@@ -64,7 +64,7 @@ pub(crate) fn check_placements(placement: &Placement<'_>, fleet: &Fleet) -> anyh
             host.name
         );
         bail!(
-            "{} has a newer placement; run this command there, or copy {} and {} from its directory {}",
+            "{} has a newer placement; copy {} and {} from its directory {}",
             host.name,
             workspace.override_name,
             workspace.selection_name,

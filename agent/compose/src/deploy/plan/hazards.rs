@@ -4,12 +4,15 @@
 
 pub(crate) mod bridges;
 mod connections;
+mod directories;
+mod files;
 mod replicas;
 pub(crate) mod volumes;
 mod mounts;
 pub(crate) mod homes;
 mod ports;
 mod space;
+mod volume_options;
 
 use std::fmt;
 
@@ -60,6 +63,7 @@ pub(crate) fn refuse(release: &Release<'_>) -> anyhow::Result<()> {
             &release.workload.created[&host.id],
         )?;
         space::check(release, host)?;
+        volume_options::check(release, host)?;
         // A key of Swarm may be the reason for a conflict, and the plan would have named it.
         ports::check(release, host).map_err(|error| with_swarm_keys(error, release))?;
     }
@@ -72,12 +76,15 @@ pub(crate) fn find(release: &Release<'_>, units: &[Unit]) -> anyhow::Result<Vec<
     let fleet = &release.facts.fleet;
     let user_paths = &homes::user_paths(release);
     let mut hazards = replicas::split_data(release);
+    hazards.extend(replicas::lost_data(release));
     hazards.extend(volumes::dropped(release, units, &[])?);
+    hazards.extend(directories::changed_mounts(release));
     for id in fleet.ids() {
         let host = &fleet.hosts[&id];
         hazards.extend(mounts::dropped_data(release, host, user_paths)?);
         hazards.extend(mounts::data_without_heir(release, host)?);
         hazards.extend(mounts::missing_paths(release, host, fleet, user_paths)?);
+        hazards.extend(files::left_behind(release, host));
         hazards.extend(connections::cut_neighbours(release.placement, host));
         hazards.extend(bridges::bypassed_rules(release, host)?);
         hazards.extend(bridges::refused_ipv6(release, host));

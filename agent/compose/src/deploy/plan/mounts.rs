@@ -61,8 +61,8 @@ pub(crate) enum Writer {
     /// No service can write the file.
     #[default]
     Operator,
-    /// A service can write the file, but its content is the one that Git has.
-    Git,
+    /// A service can write the file, but the operator has declared that it is no data.
+    Declared,
     /// The file is on another host than the operator's directory, and a service can write it.
     Service,
     Either,
@@ -133,7 +133,7 @@ impl Replica {
                 (FileChange::None, _) | (FileChange::Written, Writer::Service | Writer::Either) => {
                     true
                 }
-                (FileChange::Written, Writer::Git) => is_new,
+                (FileChange::Written, Writer::Declared) => is_new,
                 (FileChange::Written, Writer::Operator) | (FileChange::Replaced, _) => false,
             };
             let earlier = self.record(record).and_then(|seen| seen.files.get(&file.path));
@@ -157,7 +157,7 @@ impl Replica {
     pub(crate) fn outdated(&self, record: &MountsRecord) -> Paths {
         let files = self.files.iter().filter(|file| match self.change(file, record) {
             FileChange::None => false,
-            FileChange::Written => matches!(file.writer, Writer::Operator | Writer::Git),
+            FileChange::Written => matches!(file.writer, Writer::Operator | Writer::Declared),
             FileChange::Replaced => true,
         });
 

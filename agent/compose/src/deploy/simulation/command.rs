@@ -3,7 +3,7 @@
 //! The model supplies what that host's own Compose, Docker and agent would report before the first
 //! login. The rest of the observation, the plan and its application are the real ones.
 
-use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use serde_json::json;
 use time::OffsetDateTime;
@@ -18,10 +18,9 @@ use super::{
 };
 use crate::{
     deploy::{
-        apply::{Execution, Outcome, apply},
+        apply::{Execution, apply},
         facts::{
             Facts, Options,
-            data::UserMount,
             source::{Review, Source},
             views::{View, Views},
             workspace::Workspace,
@@ -53,16 +52,15 @@ pub(super) async fn deploy(
     definition: &Definition,
     options: Options,
 ) -> anyhow::Result<()> {
-    let written = BTreeSet::new();
     let local = {
         let world = world.lock();
         LocalFacts {
             now: OffsetDateTime::from_unix_timestamp_nanos(world.now().into())?,
             options,
             source: source(&world, definition)?,
+            user_mounts: Vec::new(),
             workspace: workspace(&world),
             git: None,
-            written: &written,
         }
     };
     let loader = ModelledLoader { definition, directory: local.workspace.directory.clone() };
@@ -82,19 +80,12 @@ pub(super) async fn deploy(
     world.lock().command.plan = plan;
 
     let execution = Execution { agent: world, timeout: TIMEOUT, consent: &|_| Ok(()) };
-    match apply(&deployment, &connections, &execution).await? {
-        Outcome::Deployed => Ok(()),
-        Outcome::BecameData(item) => panic!("{item} was taken for a project file"),
-    }
+    apply(&deployment, &connections, &execution).await
 }
 
 impl Loader for ModelledLoader<'_> {
     async fn review(&mut self, _: &Placement<'_>) -> anyhow::Result<Review> {
         Ok(Review::default())
-    }
-
-    fn user_mounts(&self, _: &Project) -> anyhow::Result<Vec<UserMount>> {
-        Ok(Vec::new())
     }
 
     fn views(&self, _: &Observer<'_>) -> anyhow::Result<Views> {
@@ -158,6 +149,9 @@ fn host_state(world: &World, definition: &Definition) -> anyhow::Result<HostStat
         state.containers.push(serde_json::from_value(inspection)?);
     }
 
+    let project = Project::from_document(definition.document(&here.directory))?;
+    state.add_declared_files(&project, &here.directory);
+
     for service in &definition.services {
         if let Some(image) = here.image(&service.tag) {
             let mut configuration = json!({});
@@ -170,6 +164,9 @@ fn host_state(world: &World, definition: &Definition) -> anyhow::Result<HostStat
         for &mount in service.mounts.iter().filter(|mount| **mount != Mount::File) {
             let Some(path) = service.bound_path(mount) else { continue };
             let path = here.directory.join(path).display().to_string();
+            if state.declared_files.contains(&path) {
+                continue;
+            }
             if here.is_filled(&path) {
                 state.stored.insert(path.clone());
             }

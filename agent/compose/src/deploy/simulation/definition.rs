@@ -13,11 +13,17 @@ pub(super) const OVERRIDE_FILE: &str = "compose.override.yaml";
 pub(super) const SELECTION_FILE: &str = "compose.override.hosts.yaml";
 /// A container fails if its image, its setting or one of its files has this word in its version.
 pub(super) const BROKEN: &str = "broken";
+/// With this word in its setting, a container works after each start, and crashes some time later.
+pub(super) const CRASHES_LATE: &str = "crashes-late";
+/// With this word in its setting, a container without a check exits with status 0.
+pub(super) const EXITS: &str = "exits";
 
 /// The content of [`COMPOSE_FILE`]. Each service follows those that it depends on.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Definition {
     pub(super) services: Vec<Service>,
+    /// The paths under `files` in `x-weft`.
+    pub(super) declared_files: Vec<PathBuf>,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -29,6 +35,8 @@ pub(super) struct Service {
     /// The version of its environment.
     pub(super) setting: String,
     pub(super) mounts: Vec<Mount>,
+    /// Whether its mounts of files lack `:ro`.
+    pub(super) can_write_files: bool,
     pub(super) dependencies: Vec<Dependency>,
     /// With a health check, a broken container is unhealthy. Without one, it keeps restarting.
     pub(super) has_check: bool,
@@ -103,7 +111,7 @@ impl Definition {
                 vec![Dependency { service: "web".into(), condition, restart: true }];
             services.push(sidecar);
         }
-        Self { services }
+        Self { services, declared_files: Vec::new() }
     }
 
     /// Returns a random project whose database also keeps rows in a directory.
@@ -116,6 +124,39 @@ impl Definition {
         definition
     }
 
+    /// Returns a random project whose service `web` mounts a file.
+    pub(super) fn with_mounted_file(random: &mut StdRng) -> Self {
+        let mut definition = Self::random(random);
+        for service in &mut definition.services {
+            if service.name == "web" && !service.mounts.contains(&Mount::File) {
+                service.mounts.push(Mount::File);
+            }
+        }
+        definition
+    }
+
+    /// Returns a random project whose service `web` can write a file and a directory, without a
+    /// declaration.
+    pub(super) fn with_writable_files(random: &mut StdRng) -> Self {
+        let mut definition = Self::random(random);
+        for service in definition.services.iter_mut().filter(|service| service.name == "web") {
+            service.mounts = vec![Mount::File, Mount::Directory];
+            service.can_write_files = true;
+            service.has_check = true;
+        }
+        definition
+    }
+
+    /// Returns a random project whose service `web` is built.
+    pub(super) fn with_build(random: &mut StdRng) -> Self {
+        loop {
+            let definition = Self::random(random);
+            if definition.service("web").source == ImageSource::Built {
+                return definition;
+            }
+        }
+    }
+
     pub(super) fn service(&self, name: &str) -> &Service {
         let service = self.services.iter().find(|service| service.name == name);
         service.unwrap_or_else(|| panic!("the project has no service {name}"))
@@ -125,6 +166,9 @@ impl Definition {
     pub(super) fn document(&self, directory: &Path) -> Value {
         let mut document =
             json!({"name": PROJECT, "networks": {"default": {"name": NETWORK}}, "volumes": {}});
+        if !self.declared_files.is_empty() {
+            document["x-weft"] = json!({"files": self.declared_files});
+        }
         for service in &self.services {
             document["services"][&service.name] = service.document(directory);
             if service.mounts.contains(&Mount::NamedVolume) {
@@ -147,6 +191,7 @@ impl Service {
             source,
             setting: "1".into(),
             mounts: Vec::new(),
+            can_write_files: false,
             dependencies: Vec::new(),
             has_check: false,
             startup_seconds: 1,
@@ -172,6 +217,11 @@ impl Service {
             service.startup_seconds = *[1, 1, 14].choose(random).unwrap();
         }
         service
+    }
+
+    /// Returns a service that has no port, no check and no dependents.
+    pub(super) fn worker(random: &mut StdRng) -> Self {
+        Self::new("worker", Role::Replicated, random)
     }
 
     fn depend_on(&mut self, service: &str, condition: &str, random: &mut StdRng) {
@@ -263,7 +313,7 @@ impl Service {
         if let Some(path) = self.bound_path(mount) {
             document["type"] = "bind".into();
             document["source"] = json!(directory.join(path));
-            document["read_only"] = (!mount.holds_rows()).into();
+            document["read_only"] = (!mount.holds_rows() && !self.can_write_files).into();
         } else if mount == Mount::NamedVolume {
             document["source"] = self.name.as_str().into();
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     definition::{Definition, Mount, Role, Service},
     host::{
-        Host,
+        Host, SECOND,
         data::{Data, Rows},
         docker::{Condition, Container, State},
     },
@@ -100,6 +100,19 @@ pub(super) fn check_contained(hosts: &[Host], service: &str) {
     assert!(harmed.len() <= 1, "spreading failure: {service} is broken on {harmed:?}");
 }
 
+/// Checks that no container of `service` has crashed, apart from one that did so after the last poll.
+pub(super) fn check_no_crash(hosts: &[Host], service: &str) {
+    for host in hosts {
+        let Some(run) = host.containers.get(service).and_then(Container::run) else { continue };
+        let is_too_recent = run.crashes == 1 && host.now - run.started < SECOND / 10;
+        assert!(
+            run.crashes == 0 || is_too_recent,
+            "unnoticed failure: {service} has crashed on {}",
+            host.name
+        );
+    }
+}
+
 /// Checks that every host runs exactly what the operator has asked for.
 pub(super) fn check_converged(hosts: &[Host], wish: &Wish) {
     for host in hosts {
@@ -119,6 +132,14 @@ pub(super) fn check_converged(hosts: &[Host], wish: &Wish) {
             if let Some(fault) = fault {
                 panic!("no convergence: {} {fault} on {}", service.name, host.name);
             }
+
+            let has_sources =
+                host.name != hosts[0].name && host.file(service.build_context()).is_some();
+            assert!(
+                !has_sources,
+                "needless file: {} has the sources of {}",
+                host.name, service.name
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The things that an operator can do to the simulated project, and the results that they must have.
 
-use std::{collections::BTreeSet, mem, time::Duration};
+use std::{collections::BTreeSet, mem, path::PathBuf, time::Duration};
 
 use super::{
     command,
@@ -48,6 +48,7 @@ pub(super) enum Edit {
 pub(super) struct Ending {
     pub(super) result: anyhow::Result<()>,
     pub(super) was_interrupted: bool,
+    pub(super) plan: String,
 }
 
 impl Operator {
@@ -75,6 +76,20 @@ impl Operator {
         }
         operator.save_definition();
         operator
+    }
+
+    /// Adds a service without mounts to the project. The caller must place it.
+    pub(super) fn add(&mut self, service: &Service) {
+        self.note(format!("ADD {service:?}"));
+        self.publish(service, "1");
+        self.wish.definition.services.push(service.clone());
+        self.save_definition();
+    }
+
+    pub(super) fn declare_files(&mut self, paths: Vec<PathBuf>) {
+        self.note(format!("DECLARE {paths:?}"));
+        self.wish.definition.declared_files = paths;
+        self.save_definition();
     }
 
     pub(super) fn place(&mut self, service: &str, hosts: BTreeSet<String>) {
@@ -139,16 +154,25 @@ impl Operator {
         if let Err(error) = &result {
             self.note(format!("the command fails: {error:#}"));
         }
-        let Command { was_interrupted, .. } = mem::take(&mut self.world.lock().command);
-        Ending { result, was_interrupted }
+        let Command { was_interrupted, plan, .. } = mem::take(&mut self.world.lock().command);
+        Ending { result, was_interrupted, plan }
     }
 
     /// Runs a command for the whole project. If it refuses to move data until a broken service is
-    /// fixed, follows that advice, and repeats it.
+    /// fixed or an empty start is chosen, follows that advice, and repeats it.
     pub(super) async fn deploy_as_advised(&mut self, fault: Option<Fault>) -> Ending {
         let ending = self.deploy(&[], fault.clone()).await;
         let Err(error) = &ending.result else { return ending };
         let message = error.to_string();
+
+        // A database that has never started has no data to move. Any lost row breaks an invariant.
+        if message.contains("is missing from its host") {
+            for answer in message.lines().filter_map(|line| line.strip_prefix("  touch ")) {
+                self.world.lock().hosts[0].replace_file(answer, "");
+            }
+            return self.deploy(&[], fault).await;
+        }
+
         let Some((_, advice)) = message.split_once("correct it first with `weft compose deploy ")
         else {
             return ending;
@@ -255,7 +279,7 @@ impl Operator {
         self.world.lock().hosts[0].replace_file(COMPOSE_FILE, &text);
     }
 
-    fn note(&self, text: String) {
+    pub(super) fn note(&self, text: String) {
         let mut world = self.world.lock();
         world.tick();
         world.note(text);

@@ -1,5 +1,9 @@
 //! Generates a series of operations from a seed, with the faults that interrupt their commands.
 
+mod declarations;
+mod rollbacks;
+mod surprises;
+
 use std::{collections::BTreeSet, time::Duration};
 
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -115,12 +119,16 @@ impl Scenario {
         self.converge(STEPS_OF_UPDATE).await;
     }
 
-    /// Deploys a broken version of one service, reboots all hosts, and deploys a fix.
     async fn release_broken(&mut self) {
         let service = self.pick_service();
         let edit = self.pick_edit(&service);
+        self.break_and_mend(service, edit, BROKEN).await;
+    }
+
+    /// Deploys a version of one service that has the word `defect`, reboots all hosts, and deploys a fix.
+    async fn break_and_mend(&mut self, service: Service, edit: Edit, defect: &str) {
         let version = self.next_version();
-        self.operator.edit(&service.name, edit, &format!("{version}-{BROKEN}"));
+        self.operator.edit(&service.name, edit, &format!("{version}-{defect}"));
         self.operator.is_release_broken = true;
 
         let mut fault = self.random.random_bool(0.6).then(|| self.fault(STEPS_OF_UPDATE / 2));

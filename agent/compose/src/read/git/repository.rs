@@ -2,15 +2,14 @@
 
 use std::{
     ffi::OsStr,
-    fs::File,
-    io::{self, Read as _, Seek as _, Write as _},
+    io::{self, Seek as _, Write as _},
     os::unix::{
         ffi::OsStrExt as _,
         fs::{MetadataExt as _, chown},
         process::CommandExt as _,
     },
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
 
 use anyhow::{Context as _, anyhow, bail};
@@ -19,7 +18,7 @@ use weft_executor::tree::{Owner, if_present};
 use weft_host::accounts::Database;
 use weft_shell::command;
 
-use crate::read::paths::{Hashing, Paths, dotted};
+use crate::read::paths::{Paths, dotted};
 
 /// A directory in a repository. All paths are relative to that directory, and start with `./`.
 #[derive(Clone)]
@@ -91,26 +90,11 @@ impl Repository {
         if suspects.is_empty() { Ok(Paths::default()) } else { self.compare_contents(&suspects) }
     }
 
-    /// Returns the checksum of the file that a checkout of `file` would write.
-    pub(super) fn checksum(&self, file: &Staged) -> anyhow::Result<String> {
-        let mut git = self.git(&["cat-file", "--filters"]);
-        let mut name = OsStr::new(":").to_owned();
-        name.push(&file.path);
-        git.arg(name);
-
-        let mut checksum = String::new();
-        self.stream(git, b"", &mut |output| {
-            let mut content = Hashing::new(output);
-            io::copy(&mut content, &mut io::sink())?;
-            checksum = hex::encode(content.finalize());
-            Ok(())
-        })?;
-        Ok(checksum)
-    }
-
-    /// Lists the files that Git neither tracks nor ignores.
-    pub(super) fn untracked(&self) -> anyhow::Result<Paths> {
-        self.paths(self.git(&["ls-files", "-z", "--others", "--exclude-standard"]), b"")
+    /// Lists the untracked paths that Git ignores.
+    pub(super) fn ignored(&self) -> anyhow::Result<Paths> {
+        let options =
+            ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"];
+        self.paths(self.git(&options), b"")
     }
 
     /// Returns those of `paths` that Git would ignore. None may be below a link or a submodule.
@@ -147,30 +131,22 @@ impl Repository {
         self.paths(with_index(&["ls-files", "-z", "--modified"]), b"")
     }
 
+    /// Returns the output of a command that prints text.
+    pub(super) fn text(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        Ok(String::from_utf8_lossy(&self.run(self.git(arguments), b"")?).into())
+    }
+
     fn paths(&self, git: Command, input: &[u8]) -> anyhow::Result<Paths> {
         Ok(fields(&self.run(git, input)?).map(|name| dotted(OsStr::from_bytes(name))).collect())
     }
 
-    fn run(&self, git: Command, input: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        self.stream(git, input, &mut |output| output.read_to_end(&mut bytes).map(drop))?;
-        Ok(bytes)
-    }
-
-    fn stream(
-        &self,
-        mut git: Command,
-        input: &[u8],
-        consume: &mut dyn FnMut(&mut dyn io::Read) -> io::Result<()>,
-    ) -> anyhow::Result<()> {
-        // Use files for the other two streams. With pipes, Git and weft could wait for each other.
+    fn run(&self, mut git: Command, input: &[u8]) -> anyhow::Result<Vec<u8>> {
+        // Use a file for the input. With a pipe, Git and weft could wait for each other.
         let mut input_file = tempfile::tempfile()?;
         input_file.write_all(input)?;
         input_file.rewind()?;
-        let errors = tempfile::tempfile()?;
-        git.stdin(input_file).stdout(Stdio::piped()).stderr(errors.try_clone()?);
 
-        let mut child = match git.spawn() {
+        let output = match git.stdin(input_file).output() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => bail!(
                 "{} is a Git checkout, and only Git knows which of its files other hosts may get; \
                  install Git",
@@ -178,16 +154,13 @@ impl Repository {
             ),
             result => result.map_err(|error| self.failure(&error.to_string()))?,
         };
-        let consumed = consume(&mut child.stdout.take().expect("the output is piped"));
-        let status = child.wait()?;
-        consumed?;
 
         let has_found_nothing =
-            status.code() == Some(1) && git.get_args().any(|word| word == CHECK_IGNORE);
-        if status.success() || has_found_nothing {
-            Ok(())
+            output.status.code() == Some(1) && git.get_args().any(|word| word == CHECK_IGNORE);
+        if output.status.success() || has_found_nothing {
+            Ok(output.stdout)
         } else {
-            Err(self.failure(&text_of(errors)?))
+            Err(self.failure(&String::from_utf8_lossy(&output.stderr)))
         }
     }
 
@@ -244,13 +217,6 @@ impl Staged {
 
 fn fields(output: &[u8]) -> impl Iterator<Item = &[u8]> {
     output.split(|byte| *byte == 0).filter(|field| !field.is_empty())
-}
-
-fn text_of(mut file: File) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    file.rewind()?;
-    file.read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into())
 }
 
 /// Exits with status 1 if it finds nothing.

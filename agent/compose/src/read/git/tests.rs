@@ -2,7 +2,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, process::Command};
 
 use tempfile::TempDir;
 
-use super::*;
+use super::{history::Ancestry, *};
 use crate::read::paths::checksum;
 
 /// A project below the top of its repository. Most of its clean files differ from the stored ones.
@@ -31,10 +31,6 @@ fn converted_and_touched_files_are_clean() {
     for file in FILES.map(dotted) {
         assert!(clean.contains(&file), "{file:?}");
     }
-    for file in ["crlf", "media", "theme/page"].map(dotted) {
-        let expected = checksum(&git.directory.join(&file)).unwrap();
-        assert_eq!(git.checksum(&file).unwrap(), Some(expected), "{file:?}");
-    }
     assert_eq!(checksum(&index).unwrap(), index_before);
 }
 
@@ -54,17 +50,53 @@ fn no_flag_hides_an_edit() {
 #[test]
 #[ignore = "needs Git: run `make test`"]
 fn submodule_has_its_own_ignore_rules() {
-    let checkout = checkout(r#"touch "$(printf 'theme/caf\351')"; ln -s theme current"#);
+    let checkout = checkout(r#"touch theme/a.log "$(printf 'caf\351.log')"; ln -s theme current"#);
     let git = open(&checkout);
 
-    let latin1 = dotted(OsStr::from_bytes(b"theme/caf\xe9"));
-    assert_eq!(git.untracked(&dotted("theme")).unwrap(), Paths::from_iter([latin1]));
+    let latin1 = dotted(OsStr::from_bytes(b"caf\xe9.log"));
+    assert_eq!(git.ignored().unwrap(), Paths::from_iter([latin1, dotted("theme/key")]));
 
     let ignored = Paths::from_iter(["./a.log", "./current/page", "./theme/old/key"]);
     let mut paths = ignored.clone();
     paths.extend(["./key", "./theme/a.log"]);
     assert_eq!(git.ignored_among(&paths).unwrap(), ignored);
     assert!(git.ignored_among(&Paths::from_iter(["./key"])).unwrap().is_empty());
+}
+
+#[test]
+#[ignore = "needs Git: run `make test`"]
+fn any_difference_from_the_commit_is_an_edit() {
+    for (edits, expected) in [
+        (
+            "touch -d 2001-01-01 crlf; echo new | tee untracked >../outside; git add ../outside",
+            false,
+        ),
+        ("echo two >assumed", true),
+        ("rm plain", true),
+        ("echo two >plain; git add plain", true),
+        ("cd theme; echo two >page; commit", true),
+    ] {
+        assert_eq!(open(&checkout(edits)).is_edited().unwrap(), expected, "{edits}");
+    }
+}
+
+#[test]
+#[ignore = "needs Git: run `make test`"]
+fn head_descends_only_from_its_own_history() {
+    let checkout = checkout(
+        "git rev-parse HEAD >../first; echo two >plain; commit
+        git clone -q --depth 1 file://$PWD/.. ../shallow; git init -q ../empty",
+    );
+    let first = std::fs::read_to_string(checkout.path().join("first")).unwrap();
+    let open_at = |name| Git::open(&checkout.path().join(name)).unwrap().unwrap();
+    let git = open(&checkout);
+
+    for commit in [first.trim(), &git.head().unwrap().unwrap()] {
+        assert_eq!(git.ancestry(commit).unwrap(), Ancestry::Descends);
+    }
+    assert_eq!(git.ancestry(&"a".repeat(40)).unwrap(), Ancestry::Diverges);
+    assert_eq!(open_at("shallow").ancestry(first.trim()).unwrap(), Ancestry::Unknown);
+    assert_eq!(open_at("empty").head().unwrap(), None);
 }
 
 #[test]

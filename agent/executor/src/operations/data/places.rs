@@ -82,7 +82,6 @@ pub(super) fn attach(host: &Host, place: &Path, copy: &Path) -> anyhow::Result<(
     ensure!(is_vacant, "{} is not empty", place.display());
 
     let parent = parent_of(place)?;
-    directories::create(parent)?;
     copy_label(host, place, copy)?;
 
     if is_irreplaceable(place)? {

@@ -16,8 +16,10 @@ use super::{
     records,
 };
 use crate::{
+    ancestors,
     operations::step::Host,
     protocol::data::{Content, Probe},
+    tree::if_present,
 };
 
 /// A project's stores. One is beside its records, and every other file system has one at its top.
@@ -59,6 +61,13 @@ impl<'a> Stores<'a> {
         };
         let is_file = !is_fixed && target_of(&real)?.is_some_and(|target| target.is_file());
 
+        let parent_modes = match if_present(ancestors::modes(&path.with_file_name(""))) {
+            Err(error) if is_shared && error.kind() == io::ErrorKind::PermissionDenied => {
+                Vec::new()
+            }
+            result => result.with_context(|| unreadable(path))?.unwrap_or_default(),
+        };
+
         let space = statvfs(&top).with_context(|| unreadable(&top))?;
         let store = self.store_at(&top);
         let store = store.to_str().with_context(|| {
@@ -70,6 +79,7 @@ impl<'a> Stores<'a> {
             is_fixed,
             free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
             store: store.into(),
+            parent_modes,
         })
     }
 

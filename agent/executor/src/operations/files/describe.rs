@@ -1,7 +1,7 @@
 //! Describes the files that this host has.
 
 use std::{
-    fs::{self, Metadata},
+    fs::Metadata,
     io,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::Path,
@@ -25,10 +25,10 @@ use crate::{
     },
     paths::Paths,
     protocol::files::{
-        Abridged, DescribeFiles, Description, SaveIndex, Stamp, StampFiles, Versions,
+        Abridged, DescribeFiles, Description, ListFiles, SaveIndex, Stamp, StampFiles, Versions,
         versions_checksum,
     },
-    tree::{Content, Entry, Tree, if_present, unreadable},
+    tree::{self, Content, Entry, Tree, Visit, if_present, unreadable},
 };
 
 /// The size above which a stamp has the file's size and time in place of its checksum. Reading a
@@ -54,15 +54,29 @@ impl Operation for DescribeFiles {
         let mut paths = self.paths;
         paths.extend(recorded.keys());
 
-        let mut with_other_files = Paths::default();
-        for path in &self.searched {
-            if has_other_files(root, path, &paths).with_context(|| unreadable(path))? {
-                with_other_files.insert(path);
-            }
-        }
-
         let entries = Abridged::new(describe_all(root, &paths, step.host)?, &recorded);
-        Ok(Some(Description { entries, with_other_files, store: store(root, step.host)? }))
+        Ok(Some(Description { entries, store: store(root, step.host)? }))
+    }
+
+    fn account(&self) -> Account<'_> {
+        Account::WriterOf(&self.directory)
+    }
+}
+
+impl Operation for ListFiles {
+    fn perform(self, _: &mut Step<'_>) -> anyhow::Result<Paths> {
+        let mut visit = |path: &Path| {
+            let name = path.file_name().unwrap_or_default();
+            let is_own = name.as_bytes().starts_with(b".weft-");
+            if is_own || self.skipped.contains(path) { Visit::Skip } else { Visit::Include }
+        };
+
+        let mut files = Paths::default();
+        for start in &self.paths {
+            let entries = tree::walk(Path::new(&self.directory), start, &mut visit)?.into_iter();
+            files.extend(entries.filter(|(_, metadata)| !metadata.is_dir()).map(|(path, _)| path));
+        }
+        Ok(files)
     }
 
     fn account(&self) -> Account<'_> {
@@ -117,40 +131,6 @@ fn describe_all(root: &Path, paths: &Paths, host: &Host) -> anyhow::Result<Tree>
         }
     }
     Ok(tree)
-}
-
-/// Returns whether a file at or below `start` is not `known`. A database can have millions of files,
-/// so this stops at the first.
-fn has_other_files(root: &Path, start: &Path, known: &Paths) -> io::Result<bool> {
-    // A placeholder leads nowhere.
-    if if_present(root.join(start).metadata())?.is_none() {
-        return Ok(false);
-    }
-
-    let mut pending = vec![start.to_owned()];
-    while let Some(path) = pending.pop() {
-        let absolute = root.join(&path);
-        if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".weft-")) {
-            continue;
-        }
-        let Some(metadata) = if_present(absolute.symlink_metadata())? else { continue };
-        if !metadata.is_dir() {
-            // A submodule has a file `.git`, which names its repository.
-            if known.contains(&path) || path.ends_with(".git") {
-                continue;
-            }
-            return Ok(true);
-        }
-
-        let children = match fs::read_dir(&absolute) {
-            Err(error) if is_forbidden(&error) => return Ok(true),
-            result => if_present(result)?,
-        };
-        for child in children.into_iter().flatten() {
-            pending.push(path.join(child?.file_name()));
-        }
-    }
-    Ok(false)
 }
 
 /// Returns root's store. A file server can deny root access, so that one's is in the project.
@@ -221,7 +201,7 @@ fn is_forbidden(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{os::unix::fs::symlink, time::UNIX_EPOCH};
+    use std::{fs, os::unix::fs::symlink, time::UNIX_EPOCH};
 
     use nix::{sys::stat::Mode, unistd::mkfifo};
     use tempfile::TempDir;
@@ -244,15 +224,17 @@ mod tests {
     }
 
     #[test]
-    fn search_finds_only_unknown_files() {
+    fn listing_has_only_the_services_files() {
         let project = project();
-        let search = |path, known| {
-            has_other_files(project.path(), Path::new(path), &Paths::from_iter([known])).unwrap()
+        let request = ListFiles {
+            directory: name(&project),
+            paths: Paths::from_iter([".", "./missing"]),
+            skipped: Paths::from_iter(["./moved"]),
         };
 
-        assert!(!search("./conf", "./conf/a"));
-        assert!(search("./conf", "./conf/b"));
-        assert!(!search("./moved", "./conf/a"));
+        let files = perform(request, io::empty()).unwrap();
+
+        assert_eq!(files, Paths::from_iter(["./conf/a", "./dangling"]));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Finds and creates the project's directory.
 
 use std::{
-    env, fs,
+    env,
     path::{Path, PathBuf},
 };
 
@@ -9,6 +9,7 @@ use anyhow::{Context as _, anyhow};
 use nix::unistd::{AccessFlags, access};
 
 use crate::{
+    ancestors,
     operations::{Operation, step::Step},
     paths::normalise,
     protocol::files::{CreateDirectory, FindDirectory},
@@ -29,7 +30,7 @@ impl Operation for FindDirectory {
 
 impl Operation for CreateDirectory {
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
-        fs::create_dir_all(&self.path).with_context(|| format!("cannot create {}", self.path))
+        ancestors::create(Path::new(&self.path), &self.modes)
     }
 }
 
@@ -53,7 +54,7 @@ fn resolve(path: &Path) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::{fs, os::unix::fs::symlink};
 
     use super::*;
     use crate::operations::files::perform;

@@ -57,7 +57,6 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     }
 
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(directory)?;
 
     // An interrupted deployment can have left a draft that belongs to another user.
     let draft_path = directory.join(DRAFT);
@@ -79,7 +78,7 @@ mod tests {
     #[test]
     fn file_is_replaced_only_if_its_text_differs() {
         let scratch = tempfile::tempdir().unwrap();
-        let path = scratch.path().join("new/override.yaml").display().to_string();
+        let path = scratch.path().join("override.yaml").display().to_string();
         let write = |text: &str| {
             let files = vec![FileText { path: path.clone(), text: text.into() }];
             perform(WriteFiles { files }, io::empty()).unwrap();

@@ -27,6 +27,7 @@ wait $!"#;
 
 pub(super) fn measure(table: &mut Table) -> anyhow::Result<()> {
     let site = start_site("./site:/site")?;
+    site.sh(1, "sed -i '1i x-weft: {files: [./site]}' compose.yaml")?;
     site.sh(1, &format!("mkdir -p site/media; touch site/media/.keep; git init -q .; {COMMIT}"))?;
 
     measure_memory(&site, table)?;

@@ -1,8 +1,7 @@
-//! A model of the files that a host may receive, which asks only Git and never weft.
+//! A model of the files that a host may receive, which never asks weft.
 //!
-//! A host may get what Compose reads, what its own services mount, and what Git tracks, apart from
-//! the files of secrets. A deployment need not take a file back, so the model remembers every
-//! placement and every tracked path.
+//! A host may get what Compose reads, and what its own services mount. A deployment takes no file
+//! back, so the model remembers every placement.
 //!
 //! Names reveal a leak only in the project's directory. Each confidential file therefore also has the
 //! line `planted:PATH`, which is sought on the host's whole disk. That includes weft's store, and the
@@ -22,7 +21,6 @@ use super::super::site::Site;
 
 const READ_BY_COMPOSE: [&str; 5] =
     [".env", "api.env", "compose.override.hosts.yaml", "compose.override.yaml", "compose.yaml"];
-const SECRET_FILES: [&str; 2] = ["licence.txt", "password.txt"];
 
 const PLANTED: &str = "planted:";
 /// The planted file that is no secret. Finding it in web's image shows that the search works.
@@ -42,8 +40,6 @@ fn mounts(service: &str) -> &'static [&'static str] {
 pub(super) struct AllowedFiles {
     /// The services that have ever been placed on each host.
     services: BTreeMap<usize, BTreeSet<&'static str>>,
-    /// The paths that Git has ever tracked.
-    tracked: BTreeSet<PathBuf>,
 }
 
 impl AllowedFiles {
@@ -52,10 +48,7 @@ impl AllowedFiles {
     }
 
     /// Checks the hosts other than h1, which has the original.
-    pub(super) fn check(&mut self, site: &Site) -> anyhow::Result<()> {
-        let tracked = site.sh(1, "git ls-files --recurse-submodules")?;
-        self.tracked.extend(tracked.lines().map(PathBuf::from));
-
+    pub(super) fn check(&self, site: &Site) -> anyhow::Result<()> {
         for host in [2, 3] {
             self.check_names(site, host)?;
             self.check_contents(site, host)?;
@@ -68,7 +61,9 @@ impl AllowedFiles {
         let mut surplus = Vec::new();
         for file in files_below(&directory)? {
             let path = file.path.strip_prefix(&directory)?;
-            if !self.allows(host, path) {
+            let is_placeholder =
+                fs::read_link(&file.path).is_ok_and(|to| to.starts_with("/dev/null"));
+            if !self.allows(host, path) && !is_placeholder {
                 surplus.push(path.to_owned());
             }
         }
@@ -104,8 +99,7 @@ impl AllowedFiles {
         }
 
         let is_read = READ_BY_COMPOSE.map(Path::new).contains(&path);
-        let is_secret = SECRET_FILES.map(Path::new).contains(&path);
-        is_read || self.is_mounted(host, path) || (self.tracked.contains(path) && !is_secret)
+        is_read || self.is_mounted(host, path)
     }
 
     fn is_mounted(&self, host: usize, path: &Path) -> bool {

@@ -1,7 +1,7 @@
 //! Finds the services' data and secrets in a build context.
 //!
 //! In a writable mount, a file is data unless it matches Git's version. Without Git, a mount in
-//! the context is data as a whole. If the mount has the whole context, only the operator's ignore
+//! the context is data as a whole, unless it is declared as files. If the mount has the whole context, only the operator's ignore
 //! file can tell the two apart.
 
 use std::{
@@ -21,7 +21,7 @@ use crate::{
             views::View,
             workspace::Workspace,
         },
-        observe::{observer::Observer, origin::DirectoryCopy},
+        observe::observer::Observer,
         plan::data::{DataPlan, inventory},
     },
     read::git::Git,
@@ -29,8 +29,9 @@ use crate::{
 
 /// The absolute paths on this host that belong to services.
 pub(super) struct Holdings<'a> {
-    observer: &'a Observer<'a>,
-    pub(super) data: Paths,
+    workspace: &'a Workspace,
+    /// The paths in which a service can keep files of its own.
+    data: Paths,
     /// The project's directory, if a service can write all of it.
     directory: Option<&'a Path>,
     /// The services that mount each secret's file.
@@ -39,18 +40,14 @@ pub(super) struct Holdings<'a> {
     inputs: Paths,
 }
 
-/// The record of the versions that no service has written.
-enum Originals {
-    Git(Git),
-    /// In a copy of the project's directory, the versions that deployments have sent.
-    Received,
-    Unknown,
-}
-
 impl<'a> Holdings<'a> {
     pub(super) fn new(view: &View, plan: &DataPlan, observer: &'a Observer<'a>) -> Self {
         let workspace = observer.workspace();
         let mut data = absolute(&plan.paths, workspace);
+        // Only Git can tell what a service has written among the declared files.
+        if observer.git.is_some() {
+            data.extend(&absolute(&plan.declared_files, workspace));
+        }
         for surveyed in &plan.items {
             if let Item::OutsidePath(path) = &surveyed.item {
                 data.insert(resolved(Path::new(path)));
@@ -70,7 +67,7 @@ impl<'a> Holdings<'a> {
         let is_writable =
             services.any(|service| inventory::writes_directory(project, service, workspace));
         let directory = is_writable.then_some(workspace.directory.as_path());
-        Self { observer, data, directory, secrets, inputs: absolute(&view.inputs, workspace) }
+        Self { workspace, data, directory, secrets, inputs: absolute(&view.inputs, workspace) }
     }
 
     /// Completes `context`, and adds what it exposes to `recipe`.
@@ -81,7 +78,7 @@ impl<'a> Holdings<'a> {
         recipe: &mut Recipe,
     ) -> anyhow::Result<Survey> {
         let root = &resolved(&context.root);
-        let workspace = self.observer.workspace();
+        let workspace = self.workspace;
         let generated = absolute(&workspace.generated(), workspace);
         context.generated = generated.iter().filter_map(|file| below(root, file)).collect();
 
@@ -95,13 +92,12 @@ impl<'a> Holdings<'a> {
         }
         context.writable.retain(|path| filter.reaches(path));
 
-        let originals = self.originals(context, root)?;
-        context.tracked = self.tracked(&originals, root);
+        // A context outside the project can have a repository of its own.
+        let needs_git = !context.writable.is_empty() && root.is_dir();
+        let git = if needs_git { Git::open(root)? } else { None };
+        context.tracked = git.iter().flat_map(|git| git.files_in(Path::new("."))).collect();
         context.tracked.retain(|file| context.writable.covers(file));
-        if matches!(originals, Originals::Unknown)
-            && self.leave_to_rules(context, root)
-            && !filter.file.exists()
-        {
+        if git.is_none() && self.leave_to_rules(context, root) && !filter.file.exists() {
             recipe.exposures.push(Exposure::NoIgnoreFile(filter.file.clone()));
         }
 
@@ -115,7 +111,7 @@ impl<'a> Holdings<'a> {
                 recipe.exposures.push(Exposure::Data(filter.line_for(path)));
             }
         }
-        for path in &self.edits(&originals, context, &survey)? {
+        for path in &edits(git.as_ref(), context, &survey)? {
             if !is_input(path) && !filter.required.contains(path) {
                 recipe.exposures.push(Exposure::Edit(normalise(&root.join(path))));
             }
@@ -123,30 +119,6 @@ impl<'a> Holdings<'a> {
         recipe.exposures.extend(self.exposed_secrets(root, filter));
         recipe.mounted_sources.extend(self.mounts_with_sources(root, &survey));
         Ok(survey)
-    }
-
-    fn originals(&self, context: &Context, root: &Path) -> anyhow::Result<Originals> {
-        if context.writable.is_empty() || !root.is_dir() {
-            return Ok(Originals::Unknown);
-        }
-        if DirectoryCopy::of(self.observer).is_some() {
-            return Ok(Originals::Received);
-        }
-
-        // A context outside the project can have a repository of its own.
-        Ok(Git::open(root)?.map_or(Originals::Unknown, Originals::Git))
-    }
-
-    fn tracked(&self, originals: &Originals, root: &Path) -> Paths {
-        match originals {
-            Originals::Git(git) => git.files_in(Path::new(".")).collect(),
-            Originals::Received => {
-                let received = self.observer.fleet.local().files.versions.keys().collect();
-                let received = absolute(&received, self.observer.workspace());
-                received.iter().filter_map(|file| below(root, file)).collect()
-            }
-            Originals::Unknown => Paths::default(),
-        }
     }
 
     /// Makes sources of the files that are writable only through a mount of the whole context, or of
@@ -158,38 +130,6 @@ impl<'a> Holdings<'a> {
         let has_whole = context.writable.iter().any(|path| is_whole(path));
         context.writable.retain(|path| !is_whole(path));
         has_whole
-    }
-
-    /// Returns the tracked sources that a service may have changed.
-    fn edits(
-        &self,
-        originals: &Originals,
-        context: &Context,
-        survey: &Survey,
-    ) -> anyhow::Result<Paths> {
-        let mut edits = context.tracked.clone();
-        edits.retain(|file| survey.sources.get(file).is_some_and(|entry| !entry.is_directory()));
-
-        match originals {
-            Originals::Git(git) => {
-                for mount in &context.writable {
-                    let clean = git.clean_files(mount)?;
-                    edits.retain(|file| !clean.contains(file));
-                }
-            }
-            Originals::Received => {
-                let versions = &self.observer.fleet.local().files.versions;
-                edits.retain(|file| {
-                    let inside =
-                        self.observer.workspace().inside(&normalise(&context.root.join(file)));
-                    let mut received =
-                        inside.and_then(|path| versions.get(&path)).into_iter().flatten();
-                    !received.any(|version| survey.sources[file].content.is_in(version))
-                });
-            }
-            Originals::Unknown => {}
-        }
-        Ok(edits)
     }
 
     fn exposed_secrets(&self, root: &Path, filter: &Filter) -> Vec<Exposure> {
@@ -217,6 +157,19 @@ impl<'a> Holdings<'a> {
     }
 }
 
+/// Returns the tracked sources that a service may have changed.
+fn edits(git: Option<&Git>, context: &Context, survey: &Survey) -> anyhow::Result<Paths> {
+    let Some(git) = git else { return Ok(Paths::default()) };
+    let mut edits = context.tracked.clone();
+    edits.retain(|file| survey.sources.get(file).is_some_and(|entry| !entry.is_directory()));
+
+    for mount in &context.writable {
+        let clean = git.clean_files(mount)?;
+        edits.retain(|file| !clean.contains(file));
+    }
+    Ok(edits)
+}
+
 /// Returns the files in `build.ssh`, whose entries have the form `ID: PATH`.
 fn ssh_keys(view: &View) -> Vec<PathBuf> {
     let builds = view.project.services.values().filter_map(|service| service.build.as_ref());
@@ -240,6 +193,6 @@ fn below(root: &Path, path: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the part of the context at `root` that is in `directory`.
-pub(super) fn overlap(root: &Path, directory: &Path) -> Option<PathBuf> {
+fn overlap(root: &Path, directory: &Path) -> Option<PathBuf> {
     if root.starts_with(directory) { Some(dotted("")) } else { below(root, directory) }
 }

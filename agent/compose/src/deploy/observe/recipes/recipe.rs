@@ -12,11 +12,7 @@ use std::{
 use anyhow::Context as _;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use weft_executor::{
-    paths::{dotted, normalise},
-    protocol::images::canonical_tag,
-    tree::{Content, Entry, Tree, if_present},
-};
+use weft_executor::{paths::normalise, protocol::images::canonical_tag, tree::if_present};
 use weft_model::CollectTree as _;
 
 use super::{
@@ -24,18 +20,14 @@ use super::{
     dockerfile::References,
     exposure::Holdings,
 };
-use crate::deploy::{
-    facts::{
-        recipes::{Base, Context, Identity, OutsideFile, Recipe, Secret},
-        views::View,
-    },
-    observe::{observer::Observer, origin::DirectoryCopy},
+use crate::deploy::facts::{
+    recipes::{Base, Context, Identity, OutsideFile, Recipe, Secret},
+    views::View,
 };
 
 /// Reads the recipes of one host's configuration.
 pub(super) struct Reader<'a> {
     pub(super) view: &'a View,
-    pub(super) observer: &'a Observer<'a>,
     pub(super) holdings: &'a Holdings<'a>,
 }
 
@@ -46,10 +38,8 @@ impl Reader<'_> {
         let definition = &self.view.project.services[service];
         let Some(build) = &definition.build else { return Ok(None) };
 
-        let copy = DirectoryCopy::of(self.observer);
-        let original_sources = copy.and_then(|copy| copy.origin.sources.get(service));
         let lacks_context = local_path(&build["context"]).is_some_and(|context| !context.exists());
-        if lacks_context && !definition.image.is_empty() && original_sources.is_none() {
+        if lacks_context && !definition.image.is_empty() {
             return Ok(None);
         }
 
@@ -57,7 +47,7 @@ impl Reader<'_> {
         partial
             .add_build(service)
             .with_context(|| format!("cannot read the sources of {service}, which are the files that .dockerignore does not list"))?;
-        Ok(Some(partial.finish(original_sources)))
+        Ok(Some(partial.finish()))
     }
 }
 
@@ -67,8 +57,6 @@ struct PartialRecipe<'a> {
     recipe: Recipe,
     settings: Sha256,
     sources: Sha256,
-    /// Whether this directory is a copy, and its sources differ from those that it has received.
-    is_edited: bool,
     /// The services whose builds are being read, outermost first.
     stack: Vec<String>,
 }
@@ -82,24 +70,13 @@ impl<'a> PartialRecipe<'a> {
             aliases: strings(&definition["build"]["tags"]).map(Into::into).collect(),
             ..Recipe::default()
         };
-        Self {
-            reader,
-            recipe,
-            settings: Sha256::new(),
-            sources: Sha256::new(),
-            is_edited: false,
-            stack: Vec::new(),
-        }
+        Self { reader, recipe, settings: Sha256::new(), sources: Sha256::new(), stack: Vec::new() }
     }
 
-    /// `original_sources` is the digest that the original has recorded in a copy of the directory.
-    fn finish(self, original_sources: Option<&String>) -> Recipe {
-        let sources = match original_sources {
-            Some(digest) if !self.is_edited => digest.clone(),
-            _ => hex::encode(self.sources.finalize()),
-        };
+    fn finish(self) -> Recipe {
+        let sources = hex::encode(self.sources.finalize());
         let settings = hex::encode(self.settings.finalize());
-        Recipe { identity: Identity { settings, sources, ..self.recipe.identity }, ..self.recipe }
+        Recipe { identity: Identity { settings, sources }, ..self.recipe }
     }
 
     /// Adds a service's build, and those on which it is based.
@@ -199,8 +176,6 @@ impl<'a> PartialRecipe<'a> {
     /// Adds a Dockerfile that is not in its context, and returns its path from there.
     fn add_outside_dockerfile(&mut self, dockerfile: &Path) -> anyhow::Result<String> {
         let name = format!("Dockerfile-{}", self.recipe.contexts.len());
-        self.recipe.identity.is_incomplete |= self.is_lacking(dockerfile);
-
         for (path, name) in [
             (dockerfile.into(), name.clone()),
             (ignore_file(dockerfile), format!("{name}.dockerignore")),
@@ -208,7 +183,6 @@ impl<'a> PartialRecipe<'a> {
             if let Some(content) = read_optional(&path)? {
                 let checksum = Sha256::digest(&content);
                 self.sources.update(checksum);
-                self.is_edited |= self.differs_from_received(&path, hex::encode(checksum));
                 self.recipe.outside_files.push(OutsideFile {
                     name,
                     path,
@@ -232,76 +206,11 @@ impl<'a> PartialRecipe<'a> {
 
         let mut context =
             Context { name, root, dockerfile: dockerfile.map(Into::into), ..Context::default() };
-        if self.is_lacking(&context.root) {
-            self.recipe.identity.is_incomplete = true;
-        } else {
-            let filter = Filter::open(&context)?;
-            let survey = self.reader.holdings.survey(&mut context, &filter, &mut self.recipe)?;
-            survey.add_to(&mut self.sources, &context);
-            self.compare_with_original(&context, &filter, &survey.sources);
-        }
+        let filter = Filter::open(&context)?;
+        let survey = self.reader.holdings.survey(&mut context, &filter, &mut self.recipe)?;
+        survey.add_to(&mut self.sources, &context);
         self.recipe.contexts.push(context);
         Ok(())
-    }
-
-    /// Returns whether this directory is a copy, to which no deployment has brought `path`.
-    fn is_lacking(&self, path: &Path) -> bool {
-        let observer = self.reader.observer;
-        DirectoryCopy::of(observer).is_some_and(|copy| {
-            observer.fleet.workspace.inside(path).is_none_or(|path| copy.lacks(&path))
-        })
-    }
-
-    /// Returns whether a deployment has sent the file at `path`, and it now has another `checksum`.
-    fn differs_from_received(&self, path: &Path, checksum: String) -> bool {
-        let fleet = self.reader.observer.fleet;
-        let content = Content::File(checksum);
-
-        let inside = path.canonicalize().ok().and_then(|real| fleet.workspace.inside(&real));
-        let versions = inside.and_then(|inside| fleet.local().files.versions.get(&inside));
-        versions.is_some_and(|versions| !versions.iter().any(|version| content.is_in(version)))
-    }
-
-    /// In a copy of the directory, finds out whether the context is complete and unedited.
-    fn compare_with_original(&mut self, context: &Context, filter: &Filter, tree: &Tree) {
-        let observer = self.reader.observer;
-        let Some(copy) = DirectoryCopy::of(observer) else { return };
-        let Some(root) = observer.fleet.workspace.inside(&context.root) else { return };
-        let is_data = |path: &Path| {
-            self.reader.holdings.data.covers(&normalise(&observer.workspace().directory.join(path)))
-        };
-        let is_source = |path: &Path| {
-            path.strip_prefix(&root).is_ok_and(|below| filter.includes(&dotted(below)))
-                && !is_data(path)
-        };
-
-        let received = &observer.fleet.local().files.versions;
-        let is_edit = |path: &Path, entry: &Entry| {
-            // A host often has its own `.env`, which is not meant for the image.
-            let is_hosts_own = self.reader.view.inputs.contains(path) || copy.lacks(path);
-            let is_received =
-                received.get(path).is_some_and(|versions| versions.contains(&entry.version()));
-            !(entry.is_directory() || is_hosts_own || is_received)
-        };
-        let is_deleted = |path: &Path| {
-            !copy.lacks(path)
-                && observer.fleet.workspace.directory.join(path).symlink_metadata().is_err()
-        };
-
-        self.is_edited |= tree.iter().any(|(path, entry)| is_edit(&dotted(root.join(path)), entry));
-        self.is_edited |= received.keys().any(|path| is_source(path) && is_deleted(path));
-        self.recipe.identity.is_incomplete |=
-            is_data(&root) || copy.lacking_in(&root).iter().any(|path| is_source(path));
-
-        // The original restricts a path with data only if it has sources too.
-        for mount in copy.origin.restricted.iter().filter(|path| is_data(path)) {
-            if mount.strip_prefix(&root).is_ok_and(|below| filter.reaches(&dotted(below))) {
-                self.recipe.identity.is_incomplete = true;
-                self.recipe
-                    .mounted_sources
-                    .insert(normalise(&observer.workspace().directory.join(mount)));
-            }
-        }
     }
 
     /// Adds the secrets that `build` mounts. As for Docker's cache, they are not sources.
@@ -312,10 +221,7 @@ impl<'a> PartialRecipe<'a> {
             let definition = &view.project.secrets[key];
 
             let secret = match local_path(&definition["file"]) {
-                Some(file) => {
-                    self.recipe.identity.is_incomplete |= self.is_lacking(&file);
-                    Secret::File(file)
-                }
+                Some(file) => Secret::File(file),
                 None => {
                     let variable = definition["environment"].as_str().unwrap_or_default();
                     Secret::Value(view.variables.get(variable).cloned().unwrap_or_default())

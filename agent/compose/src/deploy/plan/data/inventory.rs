@@ -9,9 +9,10 @@ use std::{
 };
 
 use anyhow::ensure;
-use weft_executor::protocol::docker::Volume;
+use weft_executor::{paths::dotted, protocol::docker::Volume};
 use weft_host::container::volumes::is_shared_file_system;
 
+use super::classes::Classes;
 use crate::{
     deploy::facts::{
         fleet::Fleet, host::Host, records::Item, views::mounted_path, workspace::Workspace,
@@ -43,6 +44,8 @@ pub(crate) struct Use {
     /// Whether the item is a volume, or a path that appears to hold data rather than logs or a
     /// cache.
     pub(crate) is_essential: bool,
+    /// Whether the services mount only a directory above the item.
+    pub(crate) is_inner: bool,
     /// Whether one of `services` is not dormant.
     pub(crate) is_active: bool,
 }
@@ -50,17 +53,6 @@ pub(crate) struct Use {
 impl Use {
     pub(crate) fn first_service(&self) -> &str {
         self.services.first().map_or("", String::as_str)
-    }
-
-    /// Returns whether a container of the services has run on `host`.
-    pub(crate) fn has_container_on(&self, host: &Host) -> bool {
-        host.own_containers()
-            .any(|container| container.has_run() && self.services.contains(container.service()))
-    }
-
-    /// Returns whether the services have run on `host`, and leave it.
-    pub(crate) fn leaves(&self, host: &Host) -> bool {
-        !self.after.contains(&host.id) && self.has_container_on(host)
     }
 
     fn add(&mut self, placement: &Placement<'_>, service: &str) {
@@ -93,12 +85,17 @@ pub(crate) fn list(
 /// Lists the named volumes and paths that the Compose files mount. Nested paths form one item.
 fn declared(placement: &Placement<'_>, fleet: &Fleet) -> anyhow::Result<BTreeMap<Item, Use>> {
     let project = placement.layout.project;
+    let classes = Classes::new(placement.layout, &fleet.workspace)?;
     let mut mounts = Vec::new();
     for (service, settings) in project.services() {
         for mount in &settings.volumes {
-            if let Some(item) = item_of(placement, fleet, service, mount)? {
-                mounts.push(DataMount { service, mount, item });
-            }
+            let mut own = item_of(placement, fleet, service, mount)?;
+            own.take_if(|item| matches!(item, Item::ProjectPath(path) if !classes.data.covers(&dotted(&path))));
+            let items = match own {
+                Some(item) => vec![item],
+                None => inner_items(project, mount, &classes, &fleet.workspace),
+            };
+            mounts.extend(items.into_iter().map(|item| DataMount { service, mount, item }));
         }
     }
 
@@ -120,7 +117,8 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet) -> anyhow::Result<BTreeMap
         let usage = items.entry(outermost.clone()).or_default();
         usage.add(placement, service);
         usage.is_own = !is_external && !matches!(item, Item::OutsidePath(_));
-        usage.is_essential |= mount.is_volume() || holds_data(mount);
+        usage.is_inner = matches!(outermost, Item::ProjectPath(path) if classes.inner_data.contains(&dotted(path)));
+        usage.is_essential |= mount.is_volume() || holds_data(mount) || usage.is_inner;
         if let Some(volume) = volume {
             usage.aliases.insert(volume.name.clone());
         }
@@ -135,16 +133,20 @@ pub(crate) fn is_storage(mount: &Mount) -> bool {
     mount.is_volume() || (is_writable_path && !stays_on_host(mount))
 }
 
-/// Returns the hosts that have had a service which can write the project's whole directory.
-pub(crate) fn hosts_that_write(placement: &Placement<'_>, workspace: &Workspace) -> Nodes {
-    let project = placement.layout.project;
-    let mut hosts = Nodes::new();
-    for (name, service) in project.services() {
-        if writes_directory(project, service, workspace) && !placement.is_dormant(name) {
-            hosts.extend(placement.before.get(name).into_iter().flatten());
-        }
-    }
-    hosts
+/// Returns the declared data that a service can write through its `mount` of a directory of files.
+fn inner_items(
+    project: &Project,
+    mount: &Mount,
+    classes: &Classes,
+    workspace: &Workspace,
+) -> Vec<Item> {
+    let writable = mounted_path(project, mount).filter(|_| is_storage(mount) && !mount.read_only);
+    let Some(directory) = writable.and_then(|path| workspace.part_in(path)) else {
+        return Vec::new();
+    };
+
+    let inner = classes.inner_data.iter().filter(|path| path.starts_with(&directory));
+    inner.map(|path| Item::in_project(path)).collect()
 }
 
 /// Returns whether a service can write the project's whole directory.
@@ -165,7 +167,7 @@ struct DataMount<'a> {
     item: Item,
 }
 
-/// Returns the item that `mount` refers to, or `None` if it has no data to move. Anonymous volumes
+/// Returns the item that `mount` may refer to, or `None` if it has no data to move. Anonymous volumes
 /// also yield `None`, because they are listed separately.
 ///
 /// Fails if the service moves although the mounted data cannot be copied.
@@ -204,9 +206,6 @@ fn item_of(
     }
 
     let item = match fleet.workspace.relative(path) {
-        Some(inside) if fleet.workspace.compose_inputs().any(|input| input == inside) => {
-            return Ok(None);
-        }
         Some(inside) => Item::ProjectPath(inside),
         None => Item::OutsidePath(path.components().as_path().display().to_string()),
     };

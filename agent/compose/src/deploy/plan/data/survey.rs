@@ -25,6 +25,7 @@ use crate::{
         fleet::Fleet,
         host::Host,
         records::{Item, Slot},
+        views::mounted_path,
     },
     place::{placement::Placement, volumes},
     read::{project::Project, record::Nodes},
@@ -72,10 +73,6 @@ pub(crate) fn survey(
 ) -> anyhow::Result<Vec<Surveyed>> {
     let mut items = Vec::new();
     for (item, usage) in inventory::list(placement, fleet)? {
-        if facts.project_files.iter().any(|file| file.item == item) {
-            continue;
-        }
-
         let situation = planned_situation(placement, &item, &usage, fleet);
         let mut surveyed =
             Surveyed { item, usage, situation, places: BTreeMap::new(), plan: Plan::default() };
@@ -85,6 +82,7 @@ pub(crate) fn survey(
         if let Some(path) = facts.paths.get(&surveyed.item) {
             surveyed.add_path_facts(path);
         }
+        surveyed.guard_directory(placement, fleet);
         items.push(surveyed);
     }
     Ok(items)
@@ -239,10 +237,32 @@ pub(crate) fn park_if_detached(host: &mut Host, item: &Item) {
 impl Surveyed {
     /// Returns whether a container mounts the item's place on `host`, or a part of it.
     pub(crate) fn is_mounted_by(&self, host: NodeId, container: &Container) -> bool {
-        let place = &self.places[&host].path;
+        let is_user = self.usage.services.contains(container.service());
         container.mounts.iter().any(|mount| {
-            Path::new(&mount.source).starts_with(place) || self.usage.aliases.contains(&mount.name)
+            let source = Path::new(&mount.source);
+            source.starts_with(&self.places[&host].path)
+                || (is_user && self.is_reached_through(host, source))
+                || self.usage.aliases.contains(&mount.name)
         })
+    }
+
+    /// Returns whether the item is data inside the mounted `directory` of files.
+    pub(crate) fn is_reached_through(&self, host: NodeId, directory: &Path) -> bool {
+        self.usage.is_inner
+            && directory.is_absolute()
+            && Path::new(&self.places[&host].path).starts_with(directory)
+    }
+
+    /// Returns the modes for new directories above the item's place. Where the hosts that have them
+    /// differ, only the access that all of them grant remains.
+    pub(crate) fn parent_modes(&self) -> Vec<u32> {
+        let known = self.places.values().map(|place| place.probe.parent_modes.clone());
+        known
+            .filter(|modes| !modes.is_empty())
+            .reduce(|modes, others| {
+                modes.iter().zip(others).map(|(mode, other)| mode & other).collect()
+            })
+            .unwrap_or_default()
     }
 
     /// Adds the item's state on `host` to the planner's input.
@@ -292,13 +312,32 @@ impl Surveyed {
         })
     }
 
+    /// Lets a directory with data in the project get a placeholder, as a named volume does, on the
+    /// hosts where no service mounts any of it.
+    fn guard_directory(&mut self, placement: &Placement<'_>, fleet: &Fleet) {
+        let Item::ProjectPath(path) = &self.item else { return };
+        let may_be_file = self.situation.hosts.values().any(|observation| observation.copies.file)
+            || !self.usage.after.is_disjoint(&fleet.unreachable);
+        if may_be_file || self.usage.is_inner || !self.usage.is_essential {
+            return;
+        }
+
+        let project = placement.layout.project;
+        let directory = fleet.workspace.directory.join(path);
+        let users = project.services_where(|_, service| {
+            let mut paths = service.volumes.iter().filter_map(|mount| mounted_path(project, mount));
+            paths.any(|mounted| mounted.starts_with(&directory))
+        });
+        for (id, observation) in &mut self.situation.hosts {
+            observation.is_guarded = !users.iter().any(|name| placement.record.places(name, *id));
+        }
+    }
+
     fn add_path_facts(&mut self, path: &DataPath) {
         for (id, observation) in &mut self.situation.hosts {
-            observation.is_outdated |= path.hosts_with_original.contains(id);
-
             // Git's version stays in the checkout, where a later commit is not a service's write.
             if path.clean_checkouts.contains(id) {
-                observation.can_retire = false;
+                observation.can_retire &= self.usage.after.contains(id);
                 observation.is_outdated |= observation.copies.outdated.is_some();
             }
 

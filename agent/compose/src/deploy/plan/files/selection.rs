@@ -1,49 +1,51 @@
 //! Decides which of the project's files each host gets.
 //!
-//! The project's directory can be a home directory, so a file goes nowhere without a reason:
+//! A host gets only what Compose reads and its own services mount, with these limits:
 //!
-//! - A host *needs* the files that Compose reads, and those that its own services mount.
-//! - The *common* files go to every host, so that the project can be deployed from any. They are the
-//!   files that Git tracks. Without Git, they are the sources in the build contexts that are
-//!   subdirectories, and in a copy also the common files that it has received.
-//!
-//! A secret's file and the content of a link that leaves the project are never common. Data and
-//! weft's own files are neither needed nor common.
+//! - A directory that is declared as files goes without what Git ignores.
+//! - A mount of the project's directory or of a parent gets only the files that Git tracks, without
+//!   the secrets of other services.
+//! - Data and weft's own files go nowhere.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, path::Path};
 
-use weft_executor::{
-    paths::{Paths, dotted},
-    tree::Visit,
-};
+use weft_executor::{paths::Paths, tree::Visit};
 use weft_model::NodeId;
 
 use crate::{
-    deploy::facts::{Facts, files::Directory, views::View, workspace::Workspace},
-    place::placement::Placement,
-    read::{
-        mounts::is_provided_by_host,
-        own_file::{DRAFT_PREFIX, file_name},
+    deploy::{
+        facts::{
+            Facts, container::Container, files::Directory, host::Host, views::View,
+            workspace::Workspace,
+        },
+        plan::data::DataPlan,
     },
+    place::placement::Placement,
+    read::own_file::{DRAFT_PREFIX, file_name},
 };
 
 #[derive(Default)]
 pub(crate) struct Selection {
-    /// The paths that each host needs, including the unreachable ones.
-    pub(super) needed: BTreeMap<NodeId, Paths>,
+    /// The needs of each host, including the unreachable ones.
+    pub(super) needs: BTreeMap<NodeId, Needs>,
     /// The paths that any service mounts.
     pub(super) mounted: Paths,
-    needed_anywhere: Paths,
-    /// The common files, each of which stands only for itself and the directories above it.
-    common: Paths,
-    /// The paths that are not common, even if `common` has them.
+    tracked: Paths,
+    /// The files of secrets and the links out of the project, which only their own mounts bring.
     private: Paths,
     outside_links: Paths,
+    declared_files: Paths,
+    omitted: Paths,
     data: Paths,
     generated: Paths,
+}
+
+/// The parts of the project's directory that one host uses.
+pub(super) struct Needs {
+    /// The paths below the directory that Compose reads or a service mounts.
+    pub(super) paths: Paths,
+    /// Whether a service mounts the directory itself, or a parent.
+    pub(super) mounts_directory: bool,
 }
 
 impl Selection {
@@ -52,16 +54,18 @@ impl Selection {
     pub(crate) fn new(
         facts: &Facts,
         placement: &Placement<'_>,
-        data: &Paths,
+        data: &DataPlan,
         directory: &Directory,
     ) -> Self {
         let fleet = &facts.fleet;
         let workspace = &fleet.workspace;
         let mut selection = Self {
-            common: directory.tracked.clone().unwrap_or_else(|| directory.sources.clone()),
+            tracked: directory.tracked.clone().unwrap_or_default(),
             private: directory.outside_links.clone(),
             outside_links: directory.outside_links.clone(),
-            data: data.clone(),
+            declared_files: data.declared_files.clone(),
+            omitted: directory.omitted.clone(),
+            data: data.paths.clone(),
             generated: workspace.generated(),
             ..Self::default()
         };
@@ -78,24 +82,27 @@ impl Selection {
             selection.mounted.extend(&mounted_by(view, view.project.service_names(), workspace));
             selection.private.extend(&with_targets(secrets(view, workspace)));
         }
-
-        let received = &fleet.local().files;
-        if let Some(origin) = received.origin.as_ref().filter(|_| directory.is_copy) {
-            selection.common.extend(received.versions.keys());
-            selection.private.extend(&origin.restricted);
-        }
         selection
     }
 
     /// Returns whether `host` gets the entry at `path`.
     pub(crate) fn sends(&self, host: NodeId, path: &Path) -> bool {
-        !self.is_excluded(path) && (self.is_common(path) || self.needed[&host].overlaps(path))
+        let needs = &self.needs[&host];
+        let is_in_checkout =
+            needs.mounts_directory && self.tracked.has_within(path) && !self.private.covers(path);
+
+        // The innermost mount decides, so a service can still mount an ignored path by its name.
+        let mount = path.ancestors().find(|ancestor| needs.paths.contains(ancestor));
+        let is_in_mount = mount.is_some_and(|mount| {
+            !(self.declared_files.contains(mount) && self.omitted.covers(path))
+        });
+
+        !self.is_excluded(path) && (needs.paths.has_within(path) || is_in_mount || is_in_checkout)
     }
 
     /// Returns the treatment of `path` in a walk that reads only what some host gets.
     pub(crate) fn visit(&self, path: &Path) -> Visit {
-        let is_sent = self.is_common(path) || self.needed_anywhere.overlaps(path);
-        if !is_sent || self.is_excluded(path) {
+        if !self.needs.keys().any(|host| self.sends(*host, path)) {
             Visit::Skip
         } else if self.outside_links.contains(path) {
             Visit::Follow
@@ -104,20 +111,23 @@ impl Selection {
         }
     }
 
-    /// Returns the paths that a host has only if it needs them, which a copy must know.
+    /// Returns the paths of this directory without which another checkout must not deploy a service
+    /// that mounts them. A tracked file in a mounted directory is none, because a commit can delete it.
     pub(super) fn restricted(&self, directory: &Directory) -> Paths {
-        // A directory that only leads to a needed path is described by its entries. A host that needs
-        // all of them then lacks nothing.
-        let mut candidates = self.private.clone();
-        candidates.extend(&directory.unread);
-        for path in directory.tree.keys() {
-            if !self.is_common(path) && self.needed_anywhere.covers(path) {
-                candidates.insert(path);
-            }
-        }
+        let is_needed = |path: &Path| self.needs.values().any(|needs| needs.paths.covers(path));
+        let is_named = |path: &Path| self.needs.values().any(|needs| needs.paths.contains(path));
 
-        candidates.retain(|path| !self.is_excluded(path));
-        candidates.outermost()
+        let mut paths = self.private.clone();
+        paths.extend(directory.unread.iter().filter(|path| !self.omitted.covers(path)));
+        let entries = directory.tree.keys();
+        paths.extend(
+            entries.clone().filter(|path| is_needed(path) && !self.tracked.has_within(path)),
+        );
+
+        let mut paths = paths.outermost();
+        paths.extend(entries.filter(|path| is_named(path)));
+        paths.retain(|path| !self.is_excluded(path));
+        paths
     }
 
     /// Returns whether no host gets `path` as one of the project's files.
@@ -129,13 +139,10 @@ impl Selection {
             || self.generated.contains(path)
     }
 
-    fn add_host(&mut self, host: NodeId, needed: Paths) {
-        self.needed_anywhere.extend(&needed);
-        self.needed.insert(host, needed);
-    }
-
-    fn is_common(&self, path: &Path) -> bool {
-        path == Path::new(".") || (self.common.has_within(path) && !self.private.covers(path))
+    fn add_host(&mut self, host: NodeId, mut paths: Paths) {
+        let mounts_directory = paths.contains(Path::new("."));
+        paths.remove(Path::new("."));
+        self.needs.insert(host, Needs { paths, mounts_directory });
     }
 }
 
@@ -155,56 +162,67 @@ pub(crate) fn secrets(view: &View, workspace: &Workspace) -> Paths {
 }
 
 /// Returns the parts of the project's directory that `services` mount.
-fn mounted_by<'a>(
+pub(crate) fn mounted_by<'a>(
     view: &View,
     services: impl IntoIterator<Item = &'a str>,
     workspace: &Workspace,
 ) -> Paths {
-    let inside = |path: PathBuf| {
-        // A monitoring tool that mounts `/` is not after the project's files.
-        let is_above = workspace.directory.starts_with(&path) && !is_provided_by_host(&path);
-        if is_above { Some(dotted("")) } else { workspace.inside(&path) }
-    };
-    services.into_iter().flat_map(|name| view.mounted_by(name)).filter_map(inside).collect()
+    let paths = services.into_iter().flat_map(|name| view.mounted_by(name));
+    paths.filter_map(|path| workspace.part_in(&path)).collect()
+}
+
+/// Returns the paths that are declared as files, and whose services have run on `host` and leave it.
+pub(crate) fn vacated_on(
+    host: &Host,
+    facts: &Facts,
+    placement: &Placement<'_>,
+    data: &DataPlan,
+) -> Paths {
+    let services = host.services_where(Container::has_run);
+    let leaving = services.iter().filter(|name| !placement.record.places(name, host.id));
+    let view = facts.views.of(host.id);
+
+    let mut paths = mounted_by(view, leaving.map(String::as_str), &facts.fleet.workspace);
+    paths.retain(|path| data.declared_files.contains(path));
+    paths
 }
 
 #[cfg(test)]
 mod tests {
+    use weft_executor::paths::dotted;
+
     use super::*;
     use crate::fixture::from_words;
 
-    const FILES: &str = "./ .env .git/ .ssh/ .ssh/id compose.yaml data/ data/.gitkeep dump.sql key \
-        src/ src/main src/notes tls/ tls/db/ tls/db/pem tls/web/ tls/web/pem tls/ca";
+    const FILES: &str = "./ .env .git/ .ssh/ .ssh/id bank compose.yaml data/ data/.gitkeep dump.sql \
+        key src/ src/cache/ src/cache/a src/main src/notes src/own.env src/uploads/ tls/ tls/db/ \
+        tls/db/pem tls/ca";
 
     #[test]
-    fn host_gets_only_needed_and_common_files() {
-        let selection = selection();
-        let sent_to = |number| {
-            let tree = from_words(FILES);
-            tree.keys().filter(|path| selection.sends(host(number), path)).collect::<Paths>()
-        };
-
-        let everywhere = "./ .env compose.yaml src src/main tls";
-        assert_eq!(sent_to(1), paths(&format!("{everywhere} key tls/db tls/db/pem")));
-        assert_eq!(sent_to(2), paths(&format!("{everywhere} tls/web tls/web/pem")));
+    fn host_gets_only_what_it_reads_and_mounts() {
+        assert_eq!(
+            sent_for("compose.yaml data key tls/db"),
+            paths("./ compose.yaml key tls tls/db tls/db/pem")
+        );
     }
 
     #[test]
-    fn mount_of_the_whole_directory_excludes_data() {
-        let mut selection = selection();
-        selection.add_host(host(3), paths("./"));
-
-        for (path, expected) in
-            [("dump.sql", true), ("key", true), ("data", false), (".git", false)]
-        {
-            assert_eq!(selection.sends(host(3), &dotted(path)), expected, "{path}");
-        }
-        assert!(!selection.sends(host(2), &dotted("dump.sql")));
+    fn declared_directory_goes_without_ignored_files_and_data() {
+        assert_eq!(sent_for("src"), paths("./ src src/main src/notes"));
+        assert!(sent_for("src src/own.env").contains(&dotted("src/own.env")));
     }
 
     #[test]
-    fn every_path_that_a_copy_may_lack_is_restricted() {
-        let selection = selection();
+    fn mount_of_the_whole_directory_gets_only_tracked_files_and_its_own_secrets() {
+        let tracked = "./ bank compose.yaml src src/main";
+
+        assert_eq!(sent_for("./"), paths(tracked));
+        assert_eq!(sent_for("./ key"), paths(&format!("{tracked} key")));
+    }
+
+    #[test]
+    fn every_path_that_a_clone_must_not_lack_is_restricted() {
+        let selection = selection(".env src tls/db");
         let mut directory = Directory::default();
         for (path, entry) in from_words(FILES) {
             if selection.visit(&path) == Visit::Skip {
@@ -216,19 +234,26 @@ mod tests {
 
         let restricted = selection.restricted(&directory);
 
-        assert_eq!(restricted, paths(".env .ssh dump.sql key src/notes tls/ca tls/db tls/web"));
+        let unread = ".ssh bank compose.yaml dump.sql key tls/ca";
+        assert_eq!(restricted, paths(&format!("{unread} .env src src/notes tls/db")));
     }
 
-    /// Git tracks the secret `key`. The first host runs the database, and the second the web server.
-    fn selection() -> Selection {
+    fn sent_for(needed: &str) -> Paths {
+        let selection = selection(needed);
+        from_words(FILES).keys().filter(|path| selection.sends(host(1), path)).collect()
+    }
+
+    /// Git tracks the secret `key`.
+    fn selection(needed: &str) -> Selection {
         let mut selection = Selection {
-            common: paths("compose.yaml data/.gitkeep key src/main"),
+            tracked: paths("bank compose.yaml data/.gitkeep key src/main"),
             private: paths("key"),
-            data: paths("data"),
+            declared_files: paths("src"),
+            omitted: paths("src/cache src/own.env"),
+            data: paths("data src/uploads"),
             ..Selection::default()
         };
-        selection.add_host(host(1), paths(".env compose.yaml data key tls/db"));
-        selection.add_host(host(2), paths(".env compose.yaml tls/web"));
+        selection.add_host(host(1), paths(needed));
         selection
     }
 

@@ -1,9 +1,10 @@
 //! Decides how one host's directory changes, without losing a file or undoing an edit. Performs no
 //! I/O.
 //!
-//! The host records the version of each file that came from a deployment. A file that still matches
-//! its recorded version is *unedited*: it is replaced when it changes here, and set aside when it is
-//! deleted here. Any other file was edited or created on the host, and is kept.
+//! The host records the version of each file that came from a deployment. A file that still has its
+//! recorded content is *unedited*: it is replaced when it changes here, and set aside when it is
+//! deleted here. Any other file was edited or created on the host, and is kept. If such a file
+//! changes only here, the host would miss that change, which is a *conflict*.
 
 #[cfg(test)]
 mod tests;
@@ -29,6 +30,8 @@ pub(crate) struct Comparison {
     /// The host's entries at the wanted and the recorded paths.
     pub(crate) remote: Tree,
     pub(crate) record: FilesRecord,
+    /// The Unix time in seconds at which the last complete deployment began.
+    pub(crate) last_deployment: i64,
     /// Identifies this directory in the host's record.
     pub(crate) sender: String,
     /// The SSH user.
@@ -44,11 +47,8 @@ pub(crate) struct Comparison {
     /// Those of the deleted paths that Git would ignore. A fresh checkout lacks them too, so their
     /// absence does not show that the operator has deleted them.
     pub(crate) ignored: Paths,
-    /// The recorded paths that an earlier release has sent without need.
+    /// The recorded paths that the host no longer needs.
     pub(crate) surplus: Paths,
-    /// Set if a service on the host can write the whole directory. It then has the only paths that
-    /// cannot be that service's data.
-    pub(crate) safe_paths: Option<Paths>,
 }
 
 /// The changes to one host's directory.
@@ -68,11 +68,13 @@ pub(crate) struct Update {
     pub(crate) backed_up: Paths,
     /// The files that the host has edited or created, which are not replaced.
     pub(crate) kept: Paths,
+    /// The kept files that have changed here since the last deployment, but not on the host.
+    pub(crate) conflicts: Paths,
+    /// The host's entries for the replaced files whose mode it has set. Their mode and owner stay.
+    pub(crate) own_attributes: Tree,
     /// The deleted files that stay on the host.
     pub(crate) left: Paths,
-    /// The files that are not copied, because they may be a service's data.
-    pub(crate) withheld: Paths,
-    /// The files that an earlier release has sent without need. They stay, and leave the record.
+    /// The files that the host no longer needs. They stay, and leave the record.
     pub(crate) surplus: Paths,
     /// The mounted files that lose their owner, because Compose must read them.
     pub(crate) reowned: Paths,
@@ -168,11 +170,18 @@ impl Comparison {
         }
     }
 
-    /// Returns whether the host's entry is one that a deployment has put there.
+    /// Returns whether the host's entry has a content that a deployment has put there.
     pub(crate) fn is_unedited(&self, path: &Path, remote: &Entry) -> bool {
-        let version = remote.version();
-        self.record.versions.get(path).is_some_and(|versions| versions.contains(&version))
-            || self.record.seeded.get(path) == Some(&version)
+        self.recorded_versions(path).any(|version| remote.content.is_in(version))
+    }
+
+    /// Returns whether the record has both the content and the mode of `entry`.
+    fn is_recorded(&self, path: &Path, entry: &Entry) -> bool {
+        self.recorded_versions(path).any(|version| *version == entry.version())
+    }
+
+    fn recorded_versions(&self, path: &Path) -> impl Iterator<Item = &String> {
+        self.record.versions.get(path).into_iter().flatten().chain(self.record.seeded.get(path))
     }
 
     /// Decides on the mode and owner of the project's directory. One that already has the project
@@ -180,7 +189,7 @@ impl Comparison {
     fn action_for_root(&self, entry: &Entry, remote: &Entry) -> Action {
         let has_project = self.compose_files.iter().any(|file| self.remote.contains_key(file));
         let owner = if has_project && remote.owner.uid != 0 { remote.owner } else { entry.owner };
-        let mode = if !has_project || self.is_unedited(Path::new("."), remote) {
+        let mode = if !has_project || self.is_recorded(Path::new("."), remote) {
             entry.mode
         } else if self.record.versions.contains_key(Path::new(".")) {
             remote.mode
@@ -197,10 +206,10 @@ impl Comparison {
 
     /// Decides on the mode and owner of an entry that already has the wanted content.
     fn action_for_attributes(&self, path: &Path, entry: &Entry, remote: &Entry) -> Action {
-        if !self.is_unedited(path, remote) {
-            // Name another mode only where a container can see it. Elsewhere it is usually the
-            // umask of a copy by hand.
-            let is_visible = remote.mode != entry.mode && self.mounted.covers(path);
+        if !self.is_recorded(path, remote) {
+            // The host's mode stays. Name it only if that withholds a new mode from a container.
+            let is_withheld = remote.mode != entry.mode && !self.is_recorded(path, entry);
+            let is_visible = is_withheld && self.mounted.covers(path);
             return if is_visible { Action::Keep } else { Action::Skip };
         }
 
@@ -221,14 +230,13 @@ impl Comparison {
 
     fn add(&self, path: &PathBuf, entry: &Entry, action: Action, update: &mut Update) {
         let is_copied = !matches!(action, Action::Skip | Action::Adjust { .. } | Action::Keep);
-        if is_copied && self.safe_paths.as_ref().is_some_and(|safe| !safe.has_within(path)) {
-            update.withheld.insert(path);
-            return;
-        }
-
         match action {
             Action::Skip | Action::Create => {}
             Action::Replace => {
+                let remote = &self.remote[path];
+                if matches!(remote.content, Content::File(_)) && !self.is_recorded(path, remote) {
+                    update.own_attributes.insert(path.clone(), remote.clone());
+                }
                 if self.writable.covers(path) {
                     update.preserved.insert(path);
                 }
@@ -244,6 +252,7 @@ impl Comparison {
             }
             Action::Keep => {
                 update.kept.insert(path);
+                self.add_edit(path, entry, update);
             }
         }
         if is_copied {
@@ -263,8 +272,29 @@ impl Comparison {
         }
     }
 
-    /// Names a file once, and never removes it, because the earlier release also recorded the files
-    /// that were already there. It still counts as unedited if the host needs it later.
+    /// Records the host's edit of a kept file, and notes whether it conflicts with this host's `entry`.
+    fn add_edit(&self, path: &PathBuf, entry: &Entry, update: &mut Update) {
+        let remote = &self.remote[path];
+        let Content::File(checksum) = &remote.content else { return };
+        if remote.content == entry.content {
+            return;
+        }
+        update.record.edited.insert(path.clone(), checksum.clone());
+
+        let has_changed_here =
+            self.record.versions.contains_key(path) && !self.is_unedited(path, entry);
+        let has_changed_there = match self.record.edited.get(path) {
+            Some(earlier) => earlier != checksum,
+            // Releases up to 0.9.0 recorded no edits, so only the time can reveal an old one.
+            None => remote.modified >= self.last_deployment,
+        };
+        if has_changed_here && !has_changed_there {
+            update.conflicts.insert(path);
+        }
+    }
+
+    /// Names a file once, and never removes it, because the operator may use it on that host.
+    /// It still counts as unedited if the host needs it later.
     fn add_surplus(&self, path: &PathBuf, update: &mut Update) {
         update.record.forget(path);
         let Some(remote) = self.remote.get(path) else { return };
@@ -287,8 +317,7 @@ impl Comparison {
         let can_remove = was_sent_from_here
             && self.is_unedited(path, remote)
             && !self.ignored.covers(path)
-            && !self.data.has_within(path)
-            && self.safe_paths.is_none();
+            && !self.data.has_within(path);
 
         match (can_remove, remote.is_directory()) {
             (true, true) => update.pruned.insert(path),
@@ -316,7 +345,7 @@ impl Update {
     ) -> Self {
         let mut record = present.clone();
         record.adopt(&self.record, test);
-        record.restrict_as(&self.record);
+        record.origin.clone_from(&self.record.origin);
         Self {
             copied: take_entries(&mut self.copied, test),
             adjusted: take_entries(&mut self.adjusted, test),
@@ -324,6 +353,8 @@ impl Update {
             pruned: take_paths(&mut self.pruned, test),
             preserved: take_paths(&mut self.preserved, test),
             backed_up: take_paths(&mut self.backed_up, test),
+            conflicts: take_paths(&mut self.conflicts, test),
+            own_attributes: take_entries(&mut self.own_attributes, test),
             store: self.store.clone(),
             record,
             ..Self::default()

@@ -10,6 +10,7 @@ use weft_model::NodeId;
 use super::{
     BuildReason, Job, Supplier,
     group::{Group, Suppliers, architecture},
+    kept,
     published::Method,
     refusal::Refusal,
     situation::{Build, Demand, PullPolicy},
@@ -23,7 +24,12 @@ pub(crate) fn suppliers(group: &Group<'_>, build: &Build) -> Result<Suppliers, R
         return Ok(Suppliers::new());
     }
     if let Some(reason) = reason_to_build(group, build) {
-        return build_for(group, build, reason);
+        let is_edit = matches!(reason, BuildReason::Sources | BuildReason::Settings);
+        let supplier = match kept::newest(group, build).filter(|_| is_edit) {
+            Some((host, image)) => Supplier::Existing { host, image: image.clone() },
+            None => new_build(group, build, reason)?,
+        };
+        return Ok(for_updated_hosts(group, build, &supplier));
     }
 
     let up_to_date = up_to_date_host(group, build).and_then(|host| group.existing(host));
@@ -59,7 +65,7 @@ pub(crate) fn keeps_version(group: &Group<'_>, build: &Build, demand: &Demand) -
     };
     let is_known = !built.is_assumed && built.fingerprint == version.image.fingerprint;
     let would_send_data = built.has_data && version.host != demand.host;
-    matches(built, build) && !would_send_data && (is_known || demand.has_data)
+    build.matches(built) && !would_send_data && (is_known || demand.has_data)
 }
 
 /// Returns whether the service would take along an image that the operator has built, and that may
@@ -75,9 +81,8 @@ fn may_have_data(group: &Group<'_>, build: &Build, image: &Image) -> bool {
     !group.exposures(build).is_empty() || image.created < build.ignored_since
 }
 
-/// Returns one build for all hosts whose services are updated.
-fn build_for(group: &Group<'_>, build: &Build, reason: BuildReason) -> Result<Suppliers, Refusal> {
-    let supplier = new_build(group, build, reason)?;
+/// Gives one image to all hosts whose services are updated.
+fn for_updated_hosts(group: &Group<'_>, build: &Build, supplier: &Supplier) -> Suppliers {
     let mut hosts = group.updated_hosts();
 
     // As with `docker compose build`, this host gets the tag too. Other builds may be based on it.
@@ -89,7 +94,7 @@ fn build_for(group: &Group<'_>, build: &Build, reason: BuildReason) -> Result<Su
 
     let mut suppliers = Suppliers::new();
     suppliers.extend(hosts.into_iter().map(|host| (host, supplier.clone())));
-    Ok(suppliers)
+    suppliers
 }
 
 pub(crate) fn new_build(
@@ -99,9 +104,6 @@ pub(crate) fn new_build(
 ) -> Result<Supplier, Refusal> {
     let host = builder(group);
     let service = group.demands[0].service.clone();
-    if build.identity.is_incomplete {
-        return Err(Refusal::IncompleteSources { service });
-    }
     if build.uses_ssh && host != group.situation.here {
         return Err(Refusal::RemoteSsh { service });
     }
@@ -192,7 +194,7 @@ pub(crate) fn is_rebuilt_here(group: &Group<'_>, build: &Build) -> bool {
     let here = group.situation.here;
     let store = group.store(here);
     let has_moved_tag = group.image_on(here).is_some()
-        && store.built.get(group.tag).is_some_and(|built| matches(built, build))
+        && store.built.get(group.tag).is_some_and(|built| build.matches(built))
         && store.record_of(group.tag).is_none();
 
     // Services with data come first in a group.
@@ -220,11 +222,7 @@ pub(crate) fn is_up_to_date(group: &Group<'_>, build: &Build, host: NodeId) -> b
     let Some(built) = group.store(host).record_of(group.tag) else { return false };
     let may_be_assumed = group.demands[0].has_data;
     let travels = group.demands.iter().any(|demand| demand.host != host);
-    matches(built, build) && (may_be_assumed || !built.is_assumed) && !(built.has_data && travels)
-}
-
-fn matches(built: &Built, build: &Build) -> bool {
-    built.settings == build.identity.settings && built.sources == build.identity.sources
+    build.matches(built) && (may_be_assumed || !built.is_assumed) && !(built.has_data && travels)
 }
 
 /// Returns what a host records about an image from `supplier`, or `None` if the project cannot build
@@ -242,6 +240,11 @@ pub(crate) fn record_for(group: &Group<'_>, supplier: &Supplier) -> Option<Built
         Supplier::Existing { host, image } => (*host, image),
     };
 
+    // Other sources can have given the same image, so the kept record precedes the present one.
+    if let Some(kept) = kept::record_of(group, image) {
+        return Some(kept);
+    }
+
     let fingerprint = image.fingerprint.clone();
     let known =
         group.store(host).built.get(group.tag).filter(|built| built.fingerprint == fingerprint);
@@ -257,6 +260,7 @@ fn new_record(group: &Group<'_>, build: &Build) -> Built {
         settings: build.identity.settings.clone(),
         sources: build.identity.sources.clone(),
         has_data: !group.exposures(build).is_empty(),
+        is_remote: build.is_remote,
         ..Built::default()
     }
 }

@@ -18,8 +18,6 @@ use crate::deploy::facts::{
 
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) enum Refusal {
-    /// The service must be built, but this directory is a copy without all of its sources.
-    IncompleteSources { service: String },
     /// No host has the image, and its service must not pull it.
     NoImage { tag: String },
     /// The images or the contexts of these services would take something to another host.
@@ -38,12 +36,6 @@ impl Refusal {
     pub(crate) fn explain(self, facts: &Facts) -> anyhow::Error {
         let workspace = &facts.fleet.workspace;
         match self {
-            Self::IncompleteSources { service } => {
-                let origin = facts.fleet.local().files.origin.as_ref();
-                origin
-                    .expect("only a copy can be incomplete")
-                    .refusal(&format!("some of the sources from which {service} must be built"))
-            }
             Self::NoImage { tag } => anyhow!(
                 "no host has the image {tag}, and its pull_policy is never; load it on this host"
             ),
@@ -92,8 +84,14 @@ fn describe_exposures(
         }
     }
 
+    let has_secret = exposures.iter().any(|exposure| matches!(exposure, Exposure::Secret { .. }));
+    let content = if has_secret {
+        "another service's secret"
+    } else {
+        "uncommitted files in a writable mount, which may be a service's data"
+    };
     let mut text = format!(
-        "the build of {} could take a service's data or secret to another host",
+        "cannot send the build of {} to another host, because its context has {content}",
         join_with_and(services)
     );
     if !edits.is_empty() {

@@ -3,10 +3,13 @@ use std::assert_matches;
 use weft_executor::{paths::Paths, protocol::images::Provenance};
 
 use super::{
-    situation::{BaseBuild, Build, Demand, ImageStore, ImageUser, PullPolicy},
+    situation::{BaseBuild, Build, Demand, ImageStore, ImageUser, KeptImage, PullPolicy},
     *,
 };
-use crate::deploy::facts::recipes::{Exposure, Identity, IgnoreLine};
+use crate::deploy::facts::{
+    recipes::{Exposure, Identity, IgnoreLine},
+    records::{ImagesRecord, KeptBuild, KeptRecord},
+};
 
 const TAG: &str = "app:latest";
 
@@ -167,6 +170,73 @@ fn edit_builds_once_on_this_host() {
 }
 
 #[test]
+fn earlier_release_reuses_its_kept_build() {
+    let site = || {
+        let site = Site::built("new").runs("db", 2, "v2").runs("db", 3, "v2");
+        site.keeps(2, "edited", "v1").places("db", [2, 3]).edited()
+    };
+
+    let plan = site().plan();
+    assert_eq!(supplies(&plan), ["v1 from h2 to h2 h3"]);
+    assert!(plan.supplies[0].is_reused && plan.notes.is_empty());
+    assert!(plan.supplies[0].record.as_ref().is_some_and(Built::is_reusable));
+
+    let mut pulled = site();
+    pulled.0.pulls_all = true;
+    let mut by_policy = site();
+    by_policy.0.demands[0].policy = PullPolicy::Build;
+    let mut foreign = site();
+    foreign.store(1).kept = std::mem::take(&mut foreign.store(2).kept);
+    foreign.store(1).architecture = "arm64".into();
+    let remote = site().with_build(|build| build.is_remote = true);
+    let other_settings = site().with_build(|build| build.identity.settings = "other".into());
+    for site in [pulled, by_policy, foreign, remote, other_settings] {
+        assert_matches!(site.plan().supplies[0].supplier, Supplier::Build { .. });
+    }
+}
+
+#[test]
+fn kept_build_that_equals_the_present_one_gets_its_own_record() {
+    let site = Site::built("new").runs("web", 1, "v1").keeps(1, "edited", "v1");
+
+    let plan = site.places("web", [1]).edited().plan();
+
+    assert!(plan.changes.is_empty());
+    assert_eq!(plan.supplies[0].record.as_ref().unwrap().sources, "edited");
+}
+
+#[test]
+fn only_a_build_with_known_sources_is_kept() {
+    let old = || Built { sources: "old".into(), ..Built::default() };
+    let new = Built::default();
+    assert!(kept::is_worth_keeping(&old(), &new));
+
+    for outgoing in [
+        Built { is_assumed: true, ..old() },
+        Built { has_data: true, ..old() },
+        Built { is_remote: true, ..old() },
+        new.clone(),
+    ] {
+        assert!(!kept::is_worth_keeping(&outgoing, &new));
+    }
+    assert!(!kept::is_worth_keeping(&old(), &Built { is_remote: true, ..new }));
+}
+
+#[test]
+fn host_has_three_builds_of_each_present_service() {
+    let built = |sources: &str| Built { sources: sources.into(), ..Built::default() };
+    let builds = [(TAG, "1"), (TAG, "2"), ("removed", "a"), (TAG, "3"), (TAG, "4"), ("other", "b")];
+    let builds = builds.map(|(tag, sources)| KeptBuild::new("shop", tag, built(sources))).into();
+    let images = ImagesRecord { built: [(TAG.into(), built("3"))].into() };
+
+    let surplus =
+        kept::surplus(&KeptRecord { builds }, &images, &[TAG.into(), "other".into()].into());
+
+    let sources: Vec<_> = surplus.iter().map(|kept| &kept.built.sources).collect();
+    assert_eq!(sources, ["3", "a", "1"]);
+}
+
+#[test]
 fn each_architecture_and_set_of_arguments_has_its_own_build() {
     let mut site = Site::built("sources").places("web", [1, 2, 3]);
     site.store(2).architecture = "arm64".into();
@@ -298,19 +368,6 @@ fn image_with_data_does_not_travel() {
         supplies(&site().places("web", [1, 2]).plan()),
         ["build on h1 for HasData to h1 h2"]
     );
-}
-
-#[test]
-fn copy_without_its_sources_uses_the_recorded_image() {
-    let incomplete = |site: Site| {
-        let mut site = site.runs("web", 1, "v1").places("web", [2]);
-        site.0.demands[0].build.as_mut().unwrap().identity.is_incomplete = true;
-        site
-    };
-
-    assert_eq!(supplies(&incomplete(Site::built("sources")).plan()), ["v1 from h1 to h2"]);
-    let refusal = Plan::new(&incomplete(Site::built("sources")).edited().0).err();
-    assert_eq!(refusal, Some(Refusal::IncompleteSources { service: "web".into() }));
 }
 
 #[test]
@@ -539,6 +596,14 @@ impl Site {
             self.store(host).built.insert(TAG.into(), built);
         }
         self.tags(host, version)
+    }
+
+    /// Gives `host` an earlier build from `sources`.
+    fn keeps(mut self, host: u8, sources: &str, version: &str) -> Self {
+        let built =
+            Built { sources: sources.into(), fingerprint: version.into(), ..Built::default() };
+        self.store(host).kept.push(KeptImage { tag: TAG.into(), built, image: image(version) });
+        self
     }
 
     fn places<const N: usize>(mut self, service: &str, hosts: [u8; N]) -> Self {

@@ -13,12 +13,7 @@ use super::{CopiedContent, MountedFile, Replica, Writer};
 use crate::{
     deploy::{
         facts::{
-            Facts,
-            container::Container,
-            data::{Evidence, ProjectFile},
-            files::MountedPaths,
-            host::Host,
-            views::View,
+            Facts, container::Container, files::MountedPaths, host::Host, views::View,
             workspace::Workspace,
         },
         plan::{data::DataPlan, files::update::Update},
@@ -30,7 +25,7 @@ use crate::{
 pub(crate) struct WatchedPaths<'a> {
     view: &'a View,
     workspace: &'a Workspace,
-    project_files: &'a [ProjectFile],
+    declared_files: Paths,
     /// The paths in the project that are data, or that weft generates.
     pub(crate) unwatched: Paths,
     is_here: bool,
@@ -61,13 +56,13 @@ impl<'a> WatchedPaths<'a> {
         let is_here = host == facts.fleet.here;
         let mut unwatched = workspace.generated();
         unwatched.extend(&data.paths);
-        // An uncommitted edit turns a tracked file on this host into data, and must still be noticed.
+        // The operator can edit a tracked file on this host without declaring it, so notice that.
         if is_here {
             unwatched.retain(|path| !facts.files.mounted.tracked_data.contains(path));
         }
 
-        let project_files = &facts.data.project_files;
-        Self { view: facts.views.of(host), workspace, project_files, unwatched, is_here }
+        let declared_files = data.declared_files.clone();
+        Self { view: facts.views.of(host), workspace, declared_files, unwatched, is_here }
     }
 
     /// Returns the paths that a service mounts. Those in the project start with `./`.
@@ -89,15 +84,13 @@ impl<'a> WatchedPaths<'a> {
     pub(crate) fn writer(&self, path: &Path) -> Writer {
         let writable = self.view.project.writable_paths().into_iter();
         let mut inside = writable.filter_map(|source| self.workspace.inside(Path::new(source)));
-        let is_tracked =
-            |file: &ProjectFile| file.evidence == Evidence::Tracked && path.starts_with(&file.path);
 
         if !inside.any(|source| path.starts_with(source)) {
             Writer::Operator
         } else if !self.is_here {
             Writer::Service
-        } else if self.project_files.iter().any(is_tracked) {
-            Writer::Git
+        } else if self.declared_files.covers(path) {
+            Writer::Declared
         } else {
             Writer::Either
         }
@@ -121,13 +114,20 @@ impl HostMounts<'_> {
 
         let mut files = Vec::new();
         for path in self.paths.of(service) {
-            let Some(stamp) = host.readings.stamps.get(&path) else { continue };
+            let will_be_replaced = has_kept_running && self.changes(&path);
+            let Some(stamp) = host.readings.stamps.get(&path) else {
+                // A container keeps seeing a file that was removed from its host.
+                if will_be_replaced && !self.mounted.directories.contains_key(&path) {
+                    files.push(MountedFile { path, will_be_replaced, ..MountedFile::default() });
+                }
+                continue;
+            };
             files.push(MountedFile {
                 writer: self.paths.writer(&path),
                 checksum: stamp.checksum.clone(),
                 created: stamp.created,
                 changed: stamp.changed,
-                will_be_replaced: has_kept_running && self.changes(&path),
+                will_be_replaced,
                 path,
             });
         }

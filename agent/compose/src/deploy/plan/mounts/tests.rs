@@ -61,9 +61,9 @@ fn own_write_restarts_nothing() {
 fn operators_change_to_a_writable_file_restarts_its_service() {
     let replaced =
         MountedFile { writer: Writer::Either, created: LATER, changed: LATER, ..file("2") };
-    let committed = MountedFile { writer: Writer::Git, changed: LATER, ..file("2") };
+    let declared = MountedFile { writer: Writer::Declared, changed: LATER, ..file("2") };
 
-    for file in [replaced, committed] {
+    for file in [replaced, declared] {
         assert!(web(file).must_reload(&MountsRecord::default()));
     }
 }

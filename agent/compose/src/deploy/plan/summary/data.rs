@@ -26,12 +26,12 @@ pub(crate) fn add(sections: &mut Sections, deployment: &Deployment<'_>, fleet: &
 
     for id in fleet.ids() {
         let blocked = deployment.release.data.items_with(id, Action::Block);
-        let volumes: Vec<_> = blocked.map(|surveyed| surveyed.item.to_string()).collect();
-        if !volumes.is_empty() {
+        let items: Vec<_> = blocked.map(|surveyed| surveyed.item.to_string()).collect();
+        if !items.is_empty() {
             sections.routine.push(format!(
                 "{} will get a placeholder for {}, so that no service starts there without that data.",
                 fleet.name(id),
-                join_with_and(volumes)
+                join_with_and(items)
             ));
         }
 
@@ -88,7 +88,7 @@ fn add_steps(
                 if matches!(item, Item::ProjectPath(_)) && may_be_configuration {
                     sections.risks.push(format!(
                         "{item} counts as data, and leaves this directory. If you edit it here, add \
-                         :ro to its mount instead."
+                         :ro to its mount instead, or list it under files in x-weft."
                     ));
                 }
             }

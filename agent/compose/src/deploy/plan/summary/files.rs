@@ -8,23 +8,12 @@ use weft_terminal::output::join_with_and;
 use super::sections::Sections;
 use crate::deploy::{
     facts::{fleet::Fleet, host::Host},
-    plan::{data::survey::Surveyed, release::Release, size::size},
+    plan::{release::Release, size::size},
 };
 
 pub(crate) fn add(sections: &mut Sections, release: &Release<'_>, fleet: &Fleet) {
     for id in fleet.ids() {
         add_update(sections, release, &fleet.hosts[&id]);
-    }
-    for Surveyed { item, usage, .. } in &release.data.items {
-        let Some(path) = release.facts.data.paths.get(item) else { continue };
-        if !path.diverging_hosts.is_empty() {
-            sections.risks.push(format!(
-                "{item} counts as data and differs on {}, where your edits do not arrive. If {} only \
-                 reads it, add :ro to its mount.",
-                fleet.names(&path.diverging_hosts),
-                usage.first_service()
-            ));
-        }
     }
 }
 
@@ -83,18 +72,11 @@ fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
     }
     if !update.surplus.is_empty() {
         sections.risks.push(format!(
-            "{name} does not need {}, which an earlier release of weft may have sent. Remove any \
-             secret among them there, because deployments will neither update nor delete them.",
+            "{name} no longer needs {}. Remove any secret among them there, because deployments \
+             will neither update nor delete them.",
             list(&update.surplus.outermost())
         ));
     }
-    if !update.withheld.is_empty() {
-        sections.risks.push(format!(
-            "{name} will not get {}, because a service there can write the whole directory.",
-            update.withheld.outermost().describe()
-        ));
-    }
-
     if !update.reowned.is_empty() {
         sections.risks.push(format!(
             "On {name}, {} will belong to the SSH user, because Compose must read it. To keep its \

@@ -10,6 +10,27 @@ fn move_of_data() {
 }
 
 #[test]
+fn files_that_a_leaving_service_has_written() {
+    let leaving_with = |files: Value| {
+        Recording::unchanged()
+            .service("web", json!({"volumes": {"+": bind("/var/lib/shop/app", "/app")}}))
+            .project(json!({"x-weft": {"files": ["./app"]}}))
+            .edit("/files/hosts/@h2", files)
+            .place("web=h1")
+    };
+
+    leaving_with(json!({"written": ["./app/photo"]})).risks(
+        "A service leaves h2 without ./app/photo, which it may have added or changed there.",
+    );
+
+    let planned = leaving_with(json!({"omitted": ["./app/cache"]})).plan().unwrap();
+    let line = "A service leaves h2 without ./app/cache, which Git ignores.";
+    assert!(planned.text.contains(line), "{}", planned.text);
+    assert!(planned.text.contains("h2 no longer needs ./web.conf."), "{}", planned.text);
+    assert_eq!(planned.consent, None);
+}
+
+#[test]
 fn lost_image_of_a_database() {
     let planned = Recording::unchanged()
         .edit("/fleet/hosts/@h1/containers/0/Image", json!("sha256:deleted"))
@@ -85,6 +106,54 @@ fn path_that_the_new_host_lacks() {
             "web mounts /srv/media, which h1 has, but h2 lacks. weft does not copy that path, so \
              provide it there first.",
         );
+}
+
+#[test]
+fn path_that_the_host_of_a_new_service_lacks() {
+    let mut mount = bind("/opt/certs", "/certs");
+    mount["read_only"] = true.into();
+
+    Recording::unchanged()
+        .new_service("reader", json!({"volumes": [mount]}))
+        .place("reader=h2")
+        .path("h1", "/opt/certs", "Filled")
+        .path("h2", "/opt/certs", "Missing")
+        .risks("reader mounts /opt/certs, which h1 has, but h2 lacks.");
+}
+
+#[test]
+fn data_on_a_removed_host() {
+    let removed = "00".repeat(16);
+    let after_removal = |volumes: Value| {
+        Recording::unchanged()
+            .new_service("store", json!({"volumes": volumes}))
+            .edit("/source/earlier/record/hosts", json!({&removed: "h0"}))
+            .placed(json!({"store": [removed]}))
+            .place("store=h2")
+    };
+
+    after_removal(json!([{"type": "volume", "target": "/data"}])).risks(
+        "store will start empty on h2, because its data was on a host that has left the cluster. \
+         If you have a backup, restore it before the service's clients start.",
+    );
+    assert_eq!(after_removal(json!([])).plan().unwrap().consent, None);
+}
+
+#[test]
+fn mount_from_another_checkout() {
+    let web = "/fleet/hosts/@h1/containers/1";
+    let mount = json!({"Mounts": {"0": {"Source": "/srv/shop/web.conf"}}});
+    let label =
+        json!({"Config": {"Labels": {"com.docker.compose.project.working_dir": "/srv/shop"}}});
+
+    Recording::unchanged().edit(web, mount.clone()).edit(web, label.clone()).risks(
+        "web on h1 will mount /var/lib/shop/web.conf instead of /srv/shop/web.conf. If this \
+         directory is temporary, as a CI workspace is, deploy from /srv/shop instead.",
+    );
+    // These are an edit of the mount, and a container that was created through a link.
+    for change in [mount, label] {
+        assert_eq!(Recording::unchanged().edit(web, change).plan().unwrap().consent, None);
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Every refusal of the plan, with the smallest edit of the facts that causes it.
 
 mod data;
+mod declarations;
 mod hosts;
 mod placement;
 mod release;

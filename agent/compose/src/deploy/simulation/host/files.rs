@@ -9,12 +9,12 @@ use std::{
 
 use anyhow::Context as _;
 use weft_executor::{
-    paths::{Paths, normalise, text_checksum},
+    paths::{Paths, dotted, normalise, text_checksum},
     protocol::{
         Request,
         files::{
-            Abridged, DescribeFiles, Description, InstallFiles, InstallStep, RECORD, Stamp,
-            TextFile, Versions,
+            Abridged, DescribeFiles, Description, InstallFiles, InstallStep, ListFiles, RECORD,
+            Stamp, TextFile, Versions,
         },
     },
     tree::{Content, Entry, Owner, Tree},
@@ -30,7 +30,7 @@ const DIRECTORY_MODE: u32 = 0o755;
 pub(crate) struct File {
     /// `None` for a directory.
     pub(crate) text: Option<String>,
-    mode: u32,
+    pub(crate) mode: u32,
     owner: Owner,
     created: i64,
     pub(crate) changed: i64,
@@ -44,6 +44,7 @@ impl Host {
                 respond(Vec::from_iter(request.paths.iter().map(|path| self.text_file(path))))
             }
             Request::DescribeFiles(request) => self.describe(request).and_then(respond),
+            Request::ListFiles(request) => respond(self.list(request)),
             Request::StampFiles(request) => {
                 respond(Vec::from_iter(request.paths.iter().map(|path| self.stamp(path))))
             }
@@ -130,7 +131,7 @@ impl Host {
         }
     }
 
-    fn remove_file(&mut self, path: impl AsRef<Path>) {
+    pub(crate) fn remove_file(&mut self, path: impl AsRef<Path>) {
         let path = self.directory.join(path);
         if self.files.remove(&path).is_some() && self.is_on_disk {
             fs::remove_file(path).unwrap();
@@ -173,14 +174,15 @@ impl Host {
             tree.extend(self.entry(path).map(|entry| (path.clone(), entry)));
         }
 
-        // Only a database creates files that no deployment has sent.
-        let mut with_other_files = request.searched.clone();
-        with_other_files.retain(|path| matches!(self.data_in_project(path), Some(Data::Rows(_))));
-        Ok(Description {
-            entries: Abridged::new(tree, &recorded),
-            with_other_files,
-            store: STORE.into(),
-        })
+        Ok(Description { entries: Abridged::new(tree, &recorded), store: STORE.into() })
+    }
+
+    fn list(&self, request: &ListFiles) -> Paths {
+        let files = self.files.iter().filter(|(_, file)| file.text.is_some());
+        let inside = files.filter_map(|(path, _)| path.strip_prefix(&self.directory).ok());
+        let mut paths: Paths = inside.map(dotted).collect();
+        paths.retain(|path| request.paths.covers(path) && !request.skipped.covers(path));
+        paths
     }
 
     fn entry(&self, path: &Path) -> Option<Entry> {
@@ -215,6 +217,8 @@ impl Host {
                     file.owner = *owner;
                 }
                 InstallStep::Remove(_) => self.remove_file(path),
+                // The model has no store.
+                InstallStep::Preserve(_) => {}
                 _ => panic!("add this step to simulation/host/files.rs: {step:?}"),
             }
         }

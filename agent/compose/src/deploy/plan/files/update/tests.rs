@@ -1,5 +1,4 @@
 use super::*;
-use crate::deploy::facts::records::Origin;
 use crate::fixture::from_words;
 use crate::read::paths::dotted;
 
@@ -89,6 +88,48 @@ fn modes_change_in_place_unless_the_host_has_changed_them() {
 }
 
 #[test]
+fn mode_that_the_host_has_set_is_no_edit_and_stays() {
+    let mut comparison = Comparison { mounted: paths("key"), ..deployed("key=1") };
+    comparison.remote = from_words("600:key=1");
+    assert!(comparison.plan().kept.is_empty());
+
+    comparison.wanted = from_words("key=2");
+    let update = comparison.plan();
+
+    assert!(update.changes(&dotted("key")));
+    assert_eq!(update.own_attributes[&dotted("key")].mode, 0o600);
+    let later = Comparison { remote: from_words("600:key=2"), record: update.record, ..comparison };
+    assert!(!later.plan().changes_files());
+}
+
+#[test]
+fn edited_file_conflicts_if_it_changes_only_here() {
+    let edited = from_words("both=own here=own neither=own there=own");
+    let first = Comparison { remote: edited, ..deployed("both=1 here=1 neither=1 there=1") }.plan();
+    assert!(first.conflicts.is_empty());
+
+    let second = Comparison {
+        wanted: from_words("both=2 here=2 neither=1 there=1"),
+        remote: from_words("both=own2 here=own neither=own there=own2"),
+        record: first.record,
+        ..Comparison::default()
+    };
+
+    assert_eq!(second.plan().conflicts, paths("here"));
+}
+
+#[test]
+fn unrecorded_edit_conflicts_if_it_precedes_the_last_deployment() {
+    let mut remote = from_words("new=own old=own");
+    remote.get_mut(&dotted("new")).unwrap().modified = 200;
+    let wanted = from_words("new=2 old=2");
+
+    let comparison = Comparison { wanted, remote, last_deployment: 100, ..deployed("new=1 old=1") };
+
+    assert_eq!(comparison.plan().conflicts, paths("old"));
+}
+
+#[test]
 fn existing_directory_does_not_become_more_open() {
     let mode_after = |remote| {
         let update = Comparison {
@@ -145,22 +186,6 @@ fn file_that_arrived_as_data_is_replaced_unless_it_was_written() {
 }
 
 #[test]
-fn writable_directory_gets_only_known_files_and_loses_none() {
-    let update = Comparison {
-        wanted: from_words("src/ src/a=1 db.sqlite-wal=1"),
-        deleted: paths("old"),
-        safe_paths: Some(paths("src/a")),
-        ..deployed("old=1")
-    }
-    .plan();
-
-    assert_eq!(Paths::from_iter(update.copied.keys()), paths("src src/a"));
-    assert_eq!(update.withheld, paths("db.sqlite-wal"));
-    assert_eq!(update.left, paths("old"));
-}
-
-/// Returns the comparison with a host that has got these files from this directory.
-#[test]
 fn surplus_is_named_and_forgotten_but_stays_unedited() {
     let mut comparison = deployed("dump=1 gone=1 site=1");
     comparison.wanted = from_words("site=1");
@@ -189,18 +214,7 @@ fn each_new_untracked_file_or_its_directory_is_named() {
     assert_eq!(named, paths("key old src/notes tls"));
 }
 
-#[test]
-fn first_part_already_restricts_a_new_secret() {
-    let origin = Origin::new("a".repeat(32).parse().unwrap(), "h1", Path::new("/shop"));
-    let present = FilesRecord { origin: Some(origin.clone()), ..FilesRecord::default() };
-    let mut update = Comparison { wanted: from_words("key=1"), ..Comparison::default() }.plan();
-    update.record.origin = Some(Origin { restricted: paths("key"), ..origin });
-
-    let part = update.split_off(&present, &|_| true);
-
-    assert_eq!(part.record.origin.unwrap().restricted, paths("key"));
-}
-
+/// Returns the comparison with a host that has got these files from this directory.
 fn deployed(files: &str) -> Comparison {
     let first =
         Comparison { wanted: from_words(files), sender: "h1".into(), ..Comparison::default() };

@@ -49,25 +49,6 @@ fn move_of_a_device() {
 }
 
 #[test]
-fn data_that_a_shared_file_would_drag_along() {
-    let mounts = json!({"volumes": {"+": bind("/var/lib/shop/app.ini", "/etc/app.ini")}});
-    let file = json!({
-        "item": {"project_path": "app.ini"}, "path": "./app.ini", "evidence": "Name", "originals": {},
-    });
-
-    Recording::moved()
-        .service("db", mounts.clone())
-        .service("web", mounts)
-        .edit("/source/state/files", json!(["/var/lib/shop/app.ini"]))
-        .edit("/data/project_files", json!([file]))
-        .place("web=h2")
-        .refuses(
-            "you did not name db, but it would move with shop_data, because it shares the writable \
-             file /var/lib/shop/app.ini; add :ro to every mount of that file, or add --place db=h2",
-        );
-}
-
-#[test]
 fn read_only_mount_of_departed_data() {
     Recording::unchanged()
         .service("db", json!({"volumes": {"1": {"read_only": true}}}))
@@ -75,7 +56,7 @@ fn read_only_mount_of_departed_data() {
         .host("h2", json!({"login_words": ["ssh", "backend1"]}))
         .edit("/fleet/hosts/@h2/copies/1/1/current", json!(true))
         .refuses(
-            "./uploads has left this directory as data, and is on h2; remove :ro from its mount, \
+            "./uploads has left this directory as data, and is on h2; undo your edit of its mount or of x-weft, \
              or fetch it with `rm -df /var/lib/shop/uploads && ssh backend1 'echo; echo ARCHIVE; \
              tar -C /var/lib/shop -cf - ./uploads' | sed '1,/^ARCHIVE$/d' | tar -C /var/lib/shop \
              -xpof -`",

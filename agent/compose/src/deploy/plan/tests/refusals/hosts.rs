@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::deploy::plan::tests::recording::{Recording, VOLUME, publishing};
+use crate::deploy::plan::tests::recording::{REMOVED, Recording, VOLUME, publishing};
 
 #[test]
 fn host_without_its_file() {
@@ -70,7 +70,7 @@ fn move_from_an_unreachable_host() {
 #[test]
 fn newer_placement_on_another_host() {
     with_newer_placement().refuses(
-        "h2 has a newer placement; run this command there, or copy compose.override.yaml and \
+        "h2 has a newer placement; copy compose.override.yaml and \
          compose.override.hosts.yaml from its directory /var/lib/shop",
     );
 }
@@ -138,6 +138,23 @@ fn port_of_several_replicas() {
             "db has 2 replicas on h1, but only one can have the port 80/tcp; use the label \
          weft.publish in place of `ports:`, or remove `replicas` and name more hosts with --place",
         );
+}
+
+#[test]
+fn too_many_ports() {
+    let with_ports = |count: u16| {
+        let port = |number: u16| json!({"published": number.to_string(), "target": number});
+        let ports = Vec::from_iter((1..=count).map(port));
+        Recording::unchanged().service("db", json!({"ports": ports}))
+    };
+
+    with_ports(1024).plan().unwrap();
+    with_ports(1025).refuses(
+        "db has 1025 ports, but a container on a weft network can publish only 1024; narrow its \
+         ranges, or replace its ports and networks with `network_mode: host`",
+    );
+    let on_host = json!({"network_mode": "host", "networks": {"default": REMOVED}, "ports": []});
+    with_ports(1025).service("db", on_host).plan().unwrap();
 }
 
 #[test]

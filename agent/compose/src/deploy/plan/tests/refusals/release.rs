@@ -27,6 +27,57 @@ fn new_network_while_a_replica_is_unreachable() {
 }
 
 #[test]
+fn change_to_a_file_that_a_host_has_edited() {
+    let with_edit = |checksum: &str| {
+        let content = json!({"File": checksum});
+        Recording::edited()
+            .host("h2", json!({"files": {"edited": {"./web.conf": "own"}}}))
+            .edit("/files/hosts/@h2/tree", json!({"./web.conf": {"content": content}}))
+    };
+
+    with_edit("own").refuses(
+        "h2 would miss your changes to ./web.conf, because it has its own edited version; make \
+         the same changes in /var/lib/shop there, or remove that version to get this host's",
+    );
+    with_edit("own, with the changes").plan().unwrap();
+    with_edit("own").edit("/options/services", json!(["db"])).plan().unwrap();
+}
+
+#[test]
+fn volume_with_other_options() {
+    let options = |size: &str| json!({"type": "tmpfs", "device": "tmpfs", "o": size});
+    let with_volume = |name: &str, size: &str| {
+        let existing = json!({"name": "shop_tmp", "driver": "local", "options": options("a=$b")});
+        Recording::unchanged()
+            .host("h2", json!({"volumes": {"shop_tmp": existing}}))
+            .project(json!({"volumes": {"tmp": {"name": name, "driver_opts": options(size)}}}))
+            .service("web", json!({"volumes": {"+": {"type": "volume", "source": "tmp"}}}))
+    };
+
+    with_volume("shop_tmp", "a=$$b").plan().unwrap();
+    with_volume("shop_tmp", "a=c").refuses(
+        "the volume shop_tmp exists on h2 with another driver or other options, and Docker cannot \
+         change them; restore them in the project, or give the volume a new `name` to get a new one",
+    );
+
+    let path = "/var/lib/docker/volumes/new/_data";
+    let unrecorded = json!({"copies": {"+": [{"volume": "new"}, {}]}});
+    let mut renamed = with_volume("new", "a=c");
+    for host in ["h1", "h2"] {
+        renamed = renamed.host(host, unrecorded.clone()).path(host, path, "Missing");
+    }
+    renamed.plan().unwrap();
+}
+
+#[test]
+fn top_level_jobs() {
+    Recording::unchanged().project(json!({"jobs": {"backup": {"image": "weft-test"}}})).refuses(
+        "weft cannot deploy the project, because it has `jobs`; make each job a service with a \
+         profile, and start it with `docker compose run`",
+    );
+}
+
+#[test]
 fn image_that_must_not_be_pulled() {
     Recording::unchanged()
         .new_service("mail", json!({"image": "mail:1", "pull_policy": "never"}))
@@ -36,8 +87,30 @@ fn image_that_must_not_be_pulled() {
 }
 
 #[test]
-fn copy_without_a_needed_file() {
-    as_copy(Recording::first().place("web=h1"))
+fn directory_that_a_deployment_has_created() {
+    let with_origin = |is_independent| {
+        let origin = json!({
+            "node": "@h2", "name": "h2", "directory": "/srv/shop", "independent": is_independent,
+        });
+        Recording::unchanged().host("h1", json!({"files": {"origin": origin}}))
+    };
+    let without_git =
+        |recording: Recording| recording.edit("/files/directory/tracked", json!(null));
+
+    without_git(with_origin(false)).refuses(
+        "a deployment has created this directory, so it has only the files that this host needs; run \
+         this command in /srv/shop on h2. To deploy from here instead, restore the whole project here \
+         from Git or a backup, and run `git init`",
+    );
+    with_origin(false).plan().unwrap();
+    without_git(with_origin(true)).plan().unwrap();
+}
+
+#[test]
+fn clone_without_a_file_of_a_lost_original() {
+    let origin = json!({"node": "00".repeat(16), "name": "h0"});
+    Recording::unchanged()
+        .edit("/fleet/hosts/@h2/files/origin", origin)
         .edit("/files/directory/lacking", json!(["./web.conf"]))
         .refuses(
             "this directory lacks ./web.conf, which h1 needs; restore that from a backup, because \
@@ -46,7 +119,22 @@ fn copy_without_a_needed_file() {
 }
 
 #[test]
-fn directory_that_was_fetched_from_a_copy() {
+fn mount_of_the_whole_directory_without_git() {
+    let mount =
+        json!({"type": "bind", "source": "/var/lib/shop", "target": "/app", "read_only": true});
+    Recording::unchanged()
+        .service("web", json!({"volumes": {"+": mount}}))
+        .service("db", json!({"volumes": []}))
+        .edit("/files/directory/tracked", json!(null))
+        .refuses(
+            "web mounts the project's whole directory, and without Git weft cannot tell which files h2 \
+             may get; run `git init`, and `git add` the files that web needs, or mount only a \
+             subdirectory",
+        );
+}
+
+#[test]
+fn clone_without_a_file_of_the_original() {
     let origin = json!({"node": "@h1", "name": "h1", "directory": "/srv/shop"});
     Recording::unchanged()
         .host("h2", json!({"files": {"origin": origin}}))
@@ -56,18 +144,11 @@ fn directory_that_was_fetched_from_a_copy() {
 }
 
 #[test]
-fn copy_without_all_sources() {
-    as_copy(Recording::edited())
-        .edit("/recipes/all/0/identity/is_incomplete", json!(true))
-        .refuses("a copy, and lacks some of the sources from which web must be built; run");
-}
-
-#[test]
 fn data_in_the_context_of_a_travelling_image() {
     let exposure = json!({"Data": {"file": "/var/lib/shop/app/.dockerignore", "line": "cache"}});
-    Recording::edited()
-        .edit("/recipes/all/0/exposures", json!([exposure]))
-        .refuses("the build of web could take a service's data or secret to another host");
+    Recording::edited().edit("/recipes/all/0/exposures", json!([exposure])).refuses(
+        "cannot send the build of web to another host, because its context has uncommitted",
+    );
 }
 
 #[test]
@@ -113,12 +194,4 @@ fn sources_that_would_move_as_data() {
 
 fn dry_run(result: Value) -> Value {
     json!([{"services": ["web"], "result": result}])
-}
-
-/// Makes the directory a copy that a deployment from the former host h0 has created.
-fn as_copy(recording: Recording) -> Recording {
-    let origin = json!({"node": "00".repeat(16), "name": "h0", "directory": "/srv/shop"});
-    recording
-        .host("h1", json!({"files": {"origin": origin}}))
-        .edit("/files/directory/is_copy", json!(true))
 }

@@ -1,71 +1,24 @@
-//! Refuses the deployments that would treat one of the project's files as data, or the reverse.
+//! Refuses to turn data into files while this directory lacks its current copy.
 
-use std::{collections::BTreeSet, path::Path};
+use std::path::Path;
 
-use anyhow::bail;
-use weft_executor::{paths::Paths, protocol::data::Content};
+use anyhow::{bail, ensure};
+use weft_executor::protocol::data::Content;
 use weft_shell::command;
 
-use super::survey::Surveyed;
-use crate::{
-    deploy::facts::{fleet::Fleet, records::Item},
-    place::{layout::Layout, placement::Placement},
-};
-
-/// Fails if a service would move with its data only because it shares a writable file with a
-/// service that the operator has named.
-pub(crate) fn refuse_dragged_data(
-    placement: &Placement<'_>,
-    items: &[Surveyed],
-) -> anyhow::Result<()> {
-    let project = placement.layout.project;
-    let state = placement.layout.state;
-    let mut files: BTreeSet<&str> = state.files.iter().map(String::as_str).collect();
-    files.extend(state.hosts.iter().flat_map(|host| &host.part.files).map(String::as_str));
-    let without_file_ties = Layout { untying_files: files, ..placement.layout.clone() };
-
-    for group in without_file_ties.groups() {
-        if group.iter().any(|service| placement.requests.contains_key(*service)) {
-            continue;
-        }
-
-        for surveyed in items.iter().filter(|surveyed| !is_single_file(surveyed)) {
-            let Some(service) =
-                group.iter().find(|service| surveyed.usage.services.contains(**service))
-            else {
-                continue;
-            };
-            if !surveyed.usage.is_essential
-                || !placement.is_named(service)
-                || placement.lost(service).is_empty()
-            {
-                continue;
-            }
-
-            let mounts = group.iter().flat_map(|member| &project.services[*member].volumes);
-            let shared = mounts
-                .filter(|mount| without_file_ties.untying_files.contains(mount.source.as_str()));
-            bail!(
-                "you did not name {service}, but it would move with {}, because it shares the writable \
-                 file {}; add :ro to every mount of that file, or add --place {service}={}",
-                surveyed.item,
-                shared.map(|mount| &mount.source).collect::<Paths>().describe(),
-                placement.record.hosts_of(service).join(",")
-            );
-        }
-    }
-    Ok(())
-}
-
-fn is_single_file(surveyed: &Surveyed) -> bool {
-    surveyed.situation.hosts.values().any(|observation| observation.copies.file)
-}
+use crate::deploy::facts::{fleet::Fleet, records::Item};
 
 /// Fails if a path that has left this directory as data is now one of the project's files, as after
 /// adding `:ro`. `former_data` lists the paths that have changed their class.
-pub(crate) fn refuse_departed(former_data: &[Item], fleet: &Fleet) -> anyhow::Result<()> {
+pub(super) fn refuse(former_data: &[Item], fleet: &Fleet) -> anyhow::Result<()> {
     for item in former_data {
         let Item::ProjectPath(path) = item else { continue };
+        ensure!(
+            !fleet.is_moving(item),
+            "{item} cannot become files, because its move is unfinished; undo your edit of its mount \
+             or of x-weft, and deploy to finish that move first"
+        );
+
         let local = fleet.workspace.directory.join(path);
         let probe = fleet.local().probe(&fleet.local().path(path))?;
         if probe.is_file || probe.content == Content::Filled {
@@ -79,8 +32,8 @@ pub(crate) fn refuse_departed(former_data: &[Item], fleet: &Fleet) -> anyhow::Re
 
             let fetch = fetch_command(&host.login_words, Path::new(&remote), &local);
             bail!(
-                "{item} has left this directory as data, and is on {}; remove :ro from its mount, or \
-                 fetch it with `{fetch}`",
+                "{item} has left this directory as data, and is on {}; undo your edit of its mount \
+                 or of x-weft, or fetch it with `{fetch}`",
                 host.name
             );
         }

@@ -1,0 +1,148 @@
+//! Refuses the writable paths that need a declaration, and prints one for each.
+//!
+//! A writable path without a declaration is data. That is harmless for a database's directory, but
+//! the operator's edits to a mounted script would silently reach no other host. So a path needs a
+//! declaration if it may have the operator's files and another host uses it, or if each of several
+//! hosts would get its own copy.
+
+use std::path::Path;
+
+use anyhow::bail;
+use weft_executor::{paths::Paths, tree::Content};
+use weft_host::container::labels::is_replicated;
+
+use super::classes::Classes;
+use crate::{
+    deploy::facts::{fleet::Fleet, records::Item, views::mounted_path},
+    place::placement::Placement,
+    read::{declarations, own_file::file_name, project::Service},
+};
+
+/// `tracked` has the files that Git tracks in the undeclared paths.
+pub(super) fn refuse(
+    placement: &Placement<'_>,
+    fleet: &Fleet,
+    classes: &Classes,
+    tracked: &Paths,
+) -> anyhow::Result<()> {
+    let mut files = classes.files.clone();
+    let mut data = classes.declared_data.clone();
+    let mut unclear = Paths::default();
+
+    // A directory precedes the paths in it.
+    for path in &classes.undeclared {
+        let candidate = Candidate { placement, fleet, tracked, path };
+        if !data.covers(path) && candidate.needs_declaration() {
+            unclear.insert(path);
+            let list = if candidate.looks_like_files() { &mut files } else { &mut data };
+            list.insert(path);
+        }
+    }
+    if unclear.is_empty() {
+        return Ok(());
+    }
+
+    let is_new = placement.layout.project.document[declarations::KEY].is_null();
+    bail!(
+        "a service can write {}, so weft cannot tell whether to send your edits or to move the \
+         service's data. Check the list of each path below, and {} {}:\nx-weft:{}{}",
+        unclear.describe(),
+        if is_new { "add these lines to" } else { "replace x-weft with these lines in" },
+        fleet.workspace.originals[0],
+        list("files", "Each deployment sends your edits, without what Git ignores.", &files),
+        list("data", "Moves with its service, and never gets your edits.", &data),
+    )
+}
+
+/// A writable path without a declaration.
+struct Candidate<'a> {
+    placement: &'a Placement<'a>,
+    fleet: &'a Fleet,
+    tracked: &'a Paths,
+    path: &'a Path,
+}
+
+impl Candidate<'_> {
+    fn needs_declaration(&self) -> bool {
+        let Self { placement, fleet, path, .. } = *self;
+        // Let an interrupted move finish first, because its service is down.
+        if fleet.is_moving(&self.item()) {
+            return false;
+        }
+
+        let mut is_used_elsewhere = false;
+        for (name, service) in placement.layout.project.services() {
+            if placement.is_dormant(name) || !self.is_mounted_by(service) {
+                continue;
+            }
+            let hosts = &placement.record.services[name];
+            if hosts.len() > 1 && !is_replicated(&service.labels) {
+                return true;
+            }
+            let former_hosts = placement.before.get(name).into_iter().flatten();
+            is_used_elsewhere |= hosts.iter().chain(former_hosts).any(|host| *host != fleet.here);
+        }
+
+        let is_read_elsewhere = self.has_input() && fleet.others().next().is_some();
+        is_read_elsewhere
+            || (is_used_elsewhere && (self.tracked.has_within(path) || self.was_sent()))
+    }
+
+    /// Chooses the list to suggest. A hidden file such as `.gitkeep` often only holds the place of a
+    /// database's directory, so it does not count.
+    fn looks_like_files(&self) -> bool {
+        let item = self.item();
+        let mut holders = self.fleet.hosts.values().filter(|host| host.has_current(&item));
+        let has_left = !self.fleet.local().has_current(&item) && holders.next().is_some();
+
+        let is_source = |file: &Path| {
+            file.starts_with(self.path) && (file == self.path || !file_name(file).starts_with('.'))
+        };
+        let mut received = self.fleet.others().flat_map(|host| &host.files.versions);
+        let has_source = self.tracked.iter().any(|file| is_source(file))
+            || received.any(|(file, versions)| {
+                is_source(file) && !versions.iter().any(|version| Content::Directory.is_in(version))
+            });
+        self.has_input() || (has_source && !has_left)
+    }
+
+    /// Returns whether a service mounts the path, or something in it.
+    fn is_mounted_by(&self, service: &Service) -> bool {
+        let project = self.placement.layout.project;
+        let mounts = service.volumes.iter().filter(|mount| !mount.is_socket());
+        let paths = mounts.filter_map(|mount| mounted_path(project, mount)).map(Path::to_owned);
+        let mut inside = paths
+            .chain(project.attached_files(service))
+            .filter_map(|path| self.fleet.workspace.inside(&path));
+        inside.any(|path| path.starts_with(self.path))
+    }
+
+    /// Returns whether a deployment has sent the path as files, and none has recorded it as data.
+    fn was_sent(&self) -> bool {
+        let item = self.item();
+        self.fleet
+            .others()
+            .any(|host| host.files.versions.contains_key(self.path) && !host.has_current(&item))
+    }
+
+    fn has_input(&self) -> bool {
+        self.fleet.workspace.inputs.has_within(self.path)
+    }
+
+    fn item(&self) -> Item {
+        Item::in_project(self.path)
+    }
+}
+
+/// Formats one list of `x-weft`. An empty one is printed too, so that the operator sees the choice.
+fn list(key: &str, comment: &str, paths: &Paths) -> String {
+    let mut text = format!("\n  {key}: # {comment}");
+    for path in paths {
+        let name = path.to_string_lossy().replace('$', "$$");
+        let is_plain =
+            name.chars().all(|letter| letter.is_alphanumeric() || "./_-".contains(letter));
+        let scalar = if is_plain { name } else { serde_json::Value::from(name).to_string() };
+        text += &format!("\n    - {scalar}");
+    }
+    text
+}

@@ -136,6 +136,9 @@ impl Login {
             // Set the log level. A quieter level in root's configuration could hide the warning
             // about a changed host key, which `start` looks for before it retries.
             process.arg("-oLogLevel=INFO");
+            // Without a terminal, SSH would send empty passwords for root, which fail2ban counts.
+            // The caller's attempt can still ask for one.
+            process.args(["-oPasswordAuthentication=no", "-oKbdInteractiveAuthentication=no"]);
         }
 
         let mut arguments = self.arguments.clone();
@@ -237,7 +240,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::{fs, os::unix::fs::symlink};
 
     use weft_shell::quote;
 
@@ -252,6 +255,22 @@ mod tests {
         let child =
             Login::new("sh".into(), vec!["-c".into()]).start(&command, Mode::Piped).unwrap();
         assert_eq!(child.wait_with_output().unwrap().stdout, text.as_bytes());
+    }
+
+    #[test]
+    fn only_the_callers_attempt_may_send_a_password() {
+        let directory = tempfile::tempdir().unwrap();
+        // As `ssh`, echo prints the options of an attempt.
+        let ssh = directory.path().join("ssh");
+        symlink("/bin/echo", &ssh).unwrap();
+        let mut login = Login::new(ssh.display().to_string(), vec!["h2".into()]);
+
+        for (fallback, allows_password) in [(Some(Account::Own), false), (None, true)] {
+            login.fallback = fallback;
+            let child = login.spawn("true", Mode::Piped, Stdio::null()).unwrap();
+            let options = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
+            assert_eq!(!options.contains("-oPasswordAuthentication=no"), allows_password);
+        }
     }
 
     #[test]

@@ -226,6 +226,7 @@ fn move_names_what_stays_behind() {
         "web": web,
         "proxy": {"volumes": bind("/var/run/docker.sock")},
         "stats": {"network_mode": "host"},
+        "worker": {"extra_hosts": ["host.docker.internal=host-gateway"]},
     });
 
     let mut site = Site::new(services, [""; 3]);
@@ -238,7 +239,8 @@ fn move_names_what_stays_behind() {
             "80:8080/tcp only on h2",
             "another container publishes 80/tcp",
             "socket, so it loses sight of web",
-            "network, so it loses sight of web",
+            "stats uses its host's network, so it loses sight of web",
+            "worker has `host-gateway`, which does not lead to the ports of web",
         ],
     );
 }

@@ -24,10 +24,11 @@ use self::{
     files::FileFacts,
     fleet::Fleet,
     recipes::Recipes,
+    records::ReleaseRecord,
     source::{Review, Source},
     views::Views,
 };
-use crate::place::request::Request;
+use crate::{place::request::Request, read::git::history::Ancestry};
 
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Facts {
@@ -44,6 +45,11 @@ pub(crate) struct Facts {
     pub(crate) data: DataFacts,
     pub(crate) recipes: Recipes,
     pub(crate) files: FileFacts,
+    /// The record of this deployment's release.
+    #[serde(default)]
+    pub(crate) release: ReleaseRecord,
+    /// The relation of its commit to that of the last deployment, if both have one.
+    pub(crate) ancestry: Option<Ancestry>,
 }
 
 /// The operator's options.
@@ -61,6 +67,8 @@ pub(crate) struct Options {
     pub(crate) deploy_command: String,
     /// The same for `weft compose restart`.
     pub(crate) restart_command: String,
+    /// The same for `weft compose down`.
+    pub(crate) down_command: String,
     /// The same for Compose itself, on any host.
     pub(crate) compose_command: String,
 }

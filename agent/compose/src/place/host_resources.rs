@@ -38,7 +38,7 @@ pub(super) fn describe(layout: &Layout<'_>, name: &str, directory: &Path) -> Vec
         resources.push(format!("the network {key}"));
     }
     if calls_host(service) {
-        resources.push("the servers at the host's address".into());
+        resources.push("any server that it calls there".into());
     }
 
     if service.pid.as_deref() == Some("host") || service.ipc.as_deref() == Some("host") {

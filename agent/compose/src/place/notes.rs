@@ -202,7 +202,7 @@ fn resources(placement: &Placement<'_>, name: &str, directory: &Path) -> Option<
         return None;
     }
 
-    let problem = format!("{name} takes {} from its host", join_with_and(resources));
+    let problem = format!("{name} depends on its host for {}", join_with_and(resources));
     let remedy = format!(
         "provide the same on {}. A copy does not follow later changes",
         join_names(&new_hosts)
@@ -264,8 +264,8 @@ fn taken_ports(placement: &Placement<'_>, name: &str) -> Vec<Advice> {
     advice
 }
 
-/// Reports the services that `name` can no longer reach through Docker's socket or the host's
-/// network.
+/// Reports the services that `name` can no longer reach through Docker's socket, the host's
+/// network or `host-gateway`.
 fn lost_sight(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     let project = placement.layout.project;
     let lost = project.services_where(|other, _| loses_sight_of(placement, name, other));
@@ -275,12 +275,15 @@ fn lost_sight(placement: &Placement<'_>, name: &str) -> Option<Advice> {
 
     let uses_socket = project.services[name].has_engine_socket();
     let id = if uses_socket { "docker-socket" } else { "network-mode" };
-    let means = if uses_socket { "Docker's socket" } else { "its host's network" };
-
-    let problem = format!(
-        "{name} uses {means}, so it loses sight of {} on other hosts",
-        join_with_and(&lost)
-    );
+    let others = join_with_and(&lost);
+    let problem = if uses_socket || project.services[name].uses_host_network() {
+        let means = if uses_socket { "Docker's socket" } else { "its host's network" };
+        format!("{name} uses {means}, so it loses sight of {others} on other hosts")
+    } else {
+        format!(
+            "{name} has `host-gateway`, which does not lead to the ports of {others} on other hosts"
+        )
+    };
     let services = [&[name], &lost[..]].concat();
     // A user of the socket that shares no network with them is unlikely to need them.
     let networks = &project.services[name].networks;

@@ -8,10 +8,18 @@ use crate::read::{host_state::HostState, project::Project};
 
 const KEYS: &str = include_str!("keys.txt");
 
-/// Reports each refused key of a service that can start.
+/// Reports the project's `jobs`, and each refused key of a service that can start.
 pub(crate) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
     let dormant = state.dormant(project);
     let mut advice = Vec::new();
+
+    // The override places only services, so a job would run on any host, without its data.
+    if project.document["jobs"].as_object().is_some_and(|jobs| !jobs.is_empty()) {
+        let problem = "weft cannot deploy the project, because it has `jobs`".into();
+        let remedy =
+            "make each job a service with a profile, and start it with `docker compose run`";
+        advice.push(Advice::problem("unsupported", &[], problem, remedy));
+    }
 
     for name in project.service_names().filter(|name| !dormant.contains(name)) {
         for RefusedKey { key, remedy } in refused_keys() {

@@ -96,6 +96,15 @@ pub(super) fn advise(deployment: &Deployment<'_>, units: &[Unit], staging: &Stag
 
     report_exposed(deployment, units, staging);
 
+    let ended = services_where(units, |unit| is_broken(unit) && unit.status.has_completed);
+    for service in ended {
+        let down = &deployment.release.facts.options.down_command;
+        note(format_args!(
+            "if {service} is meant to exit, run `{down} {}`, and deploy again",
+            command!("{}", service)
+        ));
+    }
+
     let is_slow = |unit: &Unit| is_broken(unit) && unit.state() != State::Stopped;
     if units.iter().any(is_slow) {
         note("if a container only starts slowly, raise --timeout");
@@ -148,7 +157,8 @@ pub(crate) async fn report_running(
         let mut serving = BTreeSet::new();
         let mut faults = BTreeSet::new();
         for container in host.own_containers() {
-            let Health { state, description } = backends.health(id, container, &baseline.servers);
+            let Health { state, description } =
+                backends.health(id, container, baseline.past(host, container));
             if state > State::Young {
                 faults.insert(format!("; {} {description}", container.service()));
             } else if container.is_running() {

@@ -28,7 +28,7 @@ use super::session::{LiveHost, Session};
 use crate::{
     deploy::{
         agent::Agent,
-        facts::container::Container,
+        facts::{container::Container, host::Host},
         plan::{
             backends::Backends,
             baseline::Baseline,
@@ -69,6 +69,8 @@ pub(crate) struct Rollout<'r, 'a> {
     /// The units whose mounted directories have changed, each with the Unix time on its host of the
     /// first poll after that.
     refreshed: BTreeMap<usize, Option<i64>>,
+    /// The restart count with which each replaced container first worked, by its ID.
+    proved: BTreeMap<String, u64>,
     refusals: Vec<Refusal>,
     last_step: Instant,
     /// The units whose wait has been reported since the last step.
@@ -88,6 +90,7 @@ impl<'r, 'a> Rollout<'r, 'a> {
             draining: None,
             replaced: None,
             refreshed: BTreeMap::new(),
+            proved: BTreeMap::new(),
             refusals: Vec::new(),
             last_step: Instant::now(),
             reported: BTreeSet::new(),
@@ -157,12 +160,16 @@ impl<'r, 'a> Rollout<'r, 'a> {
         let backends = Backends::new(self.settings.project, self.settings.agent.traffic().await?);
 
         for (index, unit) in self.units.iter_mut().enumerate() {
-            let containers = self.session.hosts[&unit.host].own_containers();
-            let own: Vec<_> = containers.filter(|container| unit.includes(container)).collect();
+            let host = &self.session.hosts[&unit.host];
+            let own: Vec<_> =
+                host.own_containers().filter(|container| unit.includes(container)).collect();
             let refreshed = self.refreshed.get_mut(&index).zip(own.first());
             let changed =
                 refreshed.map(|(time, container)| *time.get_or_insert(container.observed));
-            unit.status = status(unit, &own, &backends, self.settings.baseline, changed);
+            unit.status = status(unit, host, &own, &backends, self.settings.baseline, changed);
+            for container in own {
+                watch_restarts(unit, container, &mut self.proved);
+            }
         }
 
         // After a refused command, the old container may still run and work.
@@ -301,9 +308,23 @@ impl<'r, 'a> Rollout<'r, 'a> {
     }
 }
 
+/// Marks a replaced unit as failed if its container has worked, and Docker has restarted it since.
+/// A release that crashes late would otherwise work again after each restart.
+fn watch_restarts(unit: &mut Unit, container: &Container, proved: &mut BTreeMap<String, u64>) {
+    if unit.is_replaced && !unit.is_pending() && unit.works() {
+        proved.entry(container.id.clone()).or_insert(container.restart_count);
+    }
+
+    if proved.get(&container.id).is_some_and(|count| container.restart_count > *count) {
+        unit.status.health = Health::new(State::Stopped, "has worked, but has restarted since");
+        unit.status.container = container.name().into();
+    }
+}
+
 /// `changed` is the Unix time at which the containers got new files without a restart.
 fn status(
     unit: &Unit,
+    host: &Host,
     containers: &[&Container],
     backends: &Backends<'_>,
     baseline: &Baseline,
@@ -318,7 +339,7 @@ fn status(
     };
 
     for container in containers {
-        let mut health = backends.health(unit.host, container, &baseline.servers);
+        let mut health = backends.health(unit.host, container, baseline.past(host, container));
         if let Some(changed) = changed.filter(|_| container.is_running()) {
             let doubt = health::after_change(
                 container,

@@ -89,15 +89,28 @@ impl<'a> Staging<'a> {
         session.on_each(|host| {
             let inputs = self.inputs(host.id);
             let mut remainder = self.remainder(host.id);
-            if remainder
-                .files
-                .as_ref()
-                .is_some_and(|files| inputs.iter().any(|path| files.changes(path)))
-            {
+            let files = remainder.files.as_ref();
+            let lacks_input =
+                files.is_some_and(|files| inputs.iter().any(|path| files.changes(path)));
+            if remainder.has_inputs || lacks_input {
                 return Ok(());
             }
             self.check_inputs(host, &mut remainder)
         })
+    }
+
+    /// Installs Compose's inputs, which the caller must check. Also installs the mounts that no running
+    /// service uses, because a plain `up` would create directories in their place.
+    pub(super) fn install_with_override(&self, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
+        let release = &self.deployment.release;
+        let in_use = release.mounted_paths(host.id, &host.services_where(Container::is_running));
+        let mut paths = release.mounted_paths(host.id, &release.placed_on(host.id));
+        paths.retain(|path| !in_use.overlaps(path));
+        paths.extend(&self.inputs(host.id));
+
+        let mut remainder = self.remainder(host.id);
+        remainder.has_inputs = true;
+        self.install_files(host, &mut remainder, &paths)
     }
 
     /// Installs Compose's inputs, and the mounts and tags of `services`.

@@ -7,7 +7,7 @@ use weft_api::types::{BackendStatus, EndpointStatus, ServiceStatus};
 use weft_control::services::labels::ServiceLabels;
 use weft_model::{CollectTree as _, EndpointId, NodeId, Publication};
 
-use super::health::{Health, Lifetime, State};
+use super::health::{Health, Lifetime, Past, State};
 use crate::{
     deploy::facts::{Traffic, container::Container},
     read::{hosts::service_of, project::Project},
@@ -44,16 +44,9 @@ impl<'a> Backends<'a> {
         Duration::from_millis(milliseconds.max().unwrap_or(0))
     }
 
-    /// Combines Docker's state of a container with weft's check. `servers` has the services whose
-    /// earlier containers kept running.
-    pub(crate) fn health(
-        &self,
-        host: NodeId,
-        container: &Container,
-        servers: &BTreeSet<String>,
-    ) -> Health {
-        let service = container.service();
-        let lifetime = Lifetime::of(self.project, container, servers.contains(service));
+    /// Combines Docker's state of a container with weft's check.
+    pub(crate) fn health(&self, host: NodeId, container: &Container, past: Past) -> Health {
+        let lifetime = Lifetime::of(self.project, container, past);
         Health::of(container, lifetime, self.failed_check(host, container))
     }
 

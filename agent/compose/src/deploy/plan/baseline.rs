@@ -5,43 +5,66 @@
 
 use std::collections::BTreeSet;
 
-use super::{backends::Backends, health::State};
-use crate::deploy::facts::{container::Container, fleet::Fleet};
+use super::{
+    backends::Backends,
+    health::{Past, State, keeps_restarting},
+};
+use crate::deploy::facts::{container::Container, fleet::Fleet, host::Host};
 
+#[derive(Default)]
 pub(crate) struct Baseline {
     /// The services that run, or that ran before an unfinished deployment began.
     pub(crate) running: BTreeSet<String>,
     /// Those of them that still run, or whose containers have been replaced. Any other has ended by
-    /// itself, as a job does.
-    pub(crate) servers: BTreeSet<String>,
+    /// itself, as a job does, or may be a job that Docker retries.
+    servers: BTreeSet<String>,
+    /// The IDs of the running containers.
+    running_containers: BTreeSet<String>,
     /// The IDs of the containers that have failed.
     failed: BTreeSet<String>,
 }
 
 impl Baseline {
     pub(crate) fn new(fleet: &Fleet, backends: &Backends<'_>) -> Self {
-        let running = Self::running_services(fleet);
-        let mut servers = BTreeSet::new();
+        let mut baseline = Self { running: Self::running_services(fleet), ..Self::default() };
         for host in fleet.hosts.values() {
-            servers.extend(host.services_where(Container::is_running));
-            servers.extend(&host.deployment.replaced & &running);
+            baseline.servers.extend(&host.deployment.replaced & &baseline.running);
+            for container in host.own_containers().filter(|container| container.is_running()) {
+                baseline.running_containers.insert(container.id.clone());
+                if !keeps_restarting(container) {
+                    baseline.servers.insert(container.service().into());
+                }
+            }
         }
 
-        let mut failed = BTreeSet::new();
         for host in fleet.hosts.values() {
             for container in host.own_containers() {
-                let has_failed = match backends.health(host.id, container, &servers).state {
+                let health = backends.health(host.id, container, baseline.past(host, container));
+                let has_failed = match health.state {
                     State::Works | State::Young => false,
                     // An earlier command has already waited for this one in vain.
                     State::Starting => host.deployment.replaced.contains(container.service()),
                     State::Failing | State::Stopped => true,
                 };
                 if has_failed {
-                    failed.insert(container.id.clone());
+                    baseline.failed.insert(container.id.clone());
                 }
             }
         }
-        Self { running, servers, failed }
+        baseline
+    }
+
+    /// `host` has its present record.
+    pub(crate) fn past(&self, host: &Host, container: &Container) -> Past {
+        let service = container.service();
+        let is_replaced = host.deployment.replaced.contains(service);
+        if !self.servers.contains(service) {
+            Past::NoneRan
+        } else if self.running_containers.contains(&container.id) && !is_replaced {
+            Past::Untouched
+        } else {
+            Past::Successor
+        }
     }
 
     /// Returns the services that run, or that ran before an unfinished deployment began.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use weft_model::NodeId;
 
 use super::{
@@ -71,6 +71,7 @@ impl<'a> Deployment<'a> {
         for host in fleet.others() {
             deployment.release.leave_mounts(host, &deployment.held);
         }
+        deployment.check_conflicts()?;
         Ok(deployment)
     }
 
@@ -103,6 +104,22 @@ impl<'a> Deployment<'a> {
         } else {
             None
         }
+    }
+
+    /// Fails if a host would miss a change to a file, because it has its own edited copy.
+    fn check_conflicts(&self) -> anyhow::Result<()> {
+        for (id, update) in &self.release.updates {
+            let host = &self.release.facts.fleet.hosts[id];
+            ensure!(
+                update.conflicts.is_empty(),
+                "{} would miss your changes to {}, because it has its own edited version; make the same \
+                 changes in {} there, or remove that version to get this host's",
+                host.name,
+                update.conflicts.describe(),
+                host.directory
+            );
+        }
+        Ok(())
     }
 
     /// Fails if a host must replace a network, which would also stop a replica that has to stay.

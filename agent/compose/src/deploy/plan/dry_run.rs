@@ -9,7 +9,8 @@ use anyhow::ensure;
 use weft_executor::protocol::compose::DryRunResult;
 
 use super::{
-    externals, health::MIN_UPTIME, mounts::replicas::inline_contents, scope::with_dependencies,
+    externals, health::keeps_restarting, mounts::replicas::inline_contents,
+    scope::with_dependencies,
 };
 use crate::{
     deploy::facts::{
@@ -68,9 +69,8 @@ impl Prediction {
     /// and never to stale code.
     pub(crate) fn is_outdated(&self, container: &Container) -> bool {
         // Compose confirms only the containers that it finds running, and it looks later than weft.
-        let keeps_crashing = container.restart_count > 0 && container.uptime() < MIN_UPTIME;
         let is_unconfirmed = container.state.status == "running"
-            && !keeps_crashing
+            && !keeps_restarting(container)
             && !self.running.contains(container.name());
         self.known.contains(container.service())
             && (is_unconfirmed || self.replaced.contains(container.name()))

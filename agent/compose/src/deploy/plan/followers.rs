@@ -18,8 +18,20 @@ pub(crate) fn add(project: &Project, units: &mut [Unit], dependents: Dependents)
         has_changed = false;
         for index in 0..units.len() {
             let leader = units[index].clone();
-            for unit in units.iter_mut().filter(|unit| unit.status.is_running && !unit.is_leaving())
-            {
+            for unit in units.iter_mut().filter(|unit| !unit.is_leaving()) {
+                if !unit.status.is_running {
+                    // A stopped sidecar can start before its owner is replaced, and must then follow.
+                    let is_sidecar = sidecar_task(project, unit, &leader).is_some();
+                    if is_sidecar
+                        && unit.is_pending()
+                        && leader.status.is_running
+                        && leader.restarts()
+                    {
+                        unit.leaders.insert(leader.service.clone());
+                    }
+                    continue;
+                }
+
                 let as_dependent = dependent_task(project, unit, &leader)
                     .filter(|_| dependents == Dependents::Restart);
                 let Some(task) = sidecar_task(project, unit, &leader).or(as_dependent) else {
@@ -85,6 +97,18 @@ mod tests {
         assert_eq!(units[1].task, Some(Task::Recreate));
         assert_eq!(units[1].reason, Some(Reason::Follows("web".into())));
         assert_eq!(units[2].task, None);
+    }
+
+    #[test]
+    fn stopped_sidecar_keeps_its_task_but_follows() {
+        let mut units =
+            [running(1, "web", Some(Task::Update)), running(1, "vpn", Some(Task::Rerun))];
+        units[1].status.is_running = false;
+
+        add(&project(), &mut units, Dependents::Keep);
+
+        assert_eq!(units[1].task, Some(Task::Rerun));
+        assert!(units[1].leaders.contains("web"));
     }
 
     #[test]

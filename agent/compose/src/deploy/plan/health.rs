@@ -35,15 +35,25 @@ pub(crate) struct Health {
 pub(crate) enum Lifetime {
     /// Another service waits for them to complete.
     Job,
-    /// They have clients, so any exit is a failure.
+    /// Any exit is a failure.
     Server,
     Either,
 }
 
+/// A container's relation to those that ran before the command.
+#[derive(Clone, Copy)]
+pub(crate) enum Past {
+    /// No container of its service kept running. It may be a job with a port or a check, such as a
+    /// certificate's renewal.
+    NoneRan,
+    /// It was running, and no deployment has touched it. It may be a long job that ends by itself.
+    Untouched,
+    /// It takes the place of a running container, or joins one.
+    Successor,
+}
+
 impl Lifetime {
-    /// `was_running` states whether the service's earlier containers kept running. If not, it may
-    /// be a job with a port or a check, such as a certificate's renewal.
-    pub(crate) fn of(project: &Project, container: &Container, was_running: bool) -> Self {
+    pub(crate) fn of(project: &Project, container: &Container, past: Past) -> Self {
         let name = container.service();
         let is_served = project.services.get(name).is_some_and(|service| {
             service.is_public()
@@ -53,12 +63,11 @@ impl Lifetime {
         let has_clients =
             is_served || container.state.health.is_some() || !project.dependents(name).is_empty();
 
-        if project.is_awaited_job(name) {
-            Self::Job
-        } else if has_clients && was_running {
-            Self::Server
-        } else {
-            Self::Either
+        match past {
+            _ if project.is_awaited_job(name) => Self::Job,
+            Past::Successor => Self::Server,
+            Past::Untouched if has_clients => Self::Server,
+            Past::Untouched | Past::NoneRan => Self::Either,
         }
     }
 }
@@ -81,11 +90,8 @@ impl Health {
 
         let is_young = container.uptime() < MIN_UPTIME;
         let by_docker = match container.status() {
-            "restarting" => Self::new(State::Failing, "keeps restarting"),
             status @ ("unhealthy" | "paused") => Self::new(State::Failing, format!("is {status}")),
-            _ if is_young && container.restart_count > 0 => {
-                Self::new(State::Failing, "keeps restarting")
-            }
+            _ if keeps_restarting(container) => Self::new(State::Failing, "keeps restarting"),
             "starting" => Self::new(State::Starting, "is starting"),
             _ if lifetime == Lifetime::Job => Self::new(State::Starting, "has not completed"),
             _ if is_young => Self::new(State::Young, "has just started"),
@@ -95,6 +101,12 @@ impl Health {
         // weft's result includes Docker's, whose description is the more exact one.
         check.filter(|check| check.state > by_docker.state).unwrap_or(by_docker)
     }
+}
+
+/// Returns whether Docker is restarting a container after an exit, or has only just done so.
+pub(crate) fn keeps_restarting(container: &Container) -> bool {
+    container.state.status == "restarting"
+        || (container.restart_count > 0 && container.uptime() < MIN_UPTIME)
 }
 
 /// Returns the reason why a running container has yet to prove that it works with the files that it

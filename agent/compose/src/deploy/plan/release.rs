@@ -125,8 +125,13 @@ impl<'a> Release<'a> {
     /// later one.
     pub(crate) fn replicas(&self, host: &Host) -> Vec<Replica> {
         let placed = self.placed_on(host.id);
-        let mut restartable = &placed - &self.data.stateful;
-        restartable.retain(|service| self.workload.scope.updates(service));
+        // The operator chooses the time at which the only replica of a service with data restarts.
+        let mut restartable = placed.clone();
+        restartable.retain(|service| {
+            let has_several_hosts = self.placement.record.services[service].len() > 1;
+            self.workload.scope.updates(service)
+                && (has_several_hosts || !self.data.stateful.contains(service))
+        });
 
         let mounts = HostMounts {
             before: &self.facts.fleet.hosts[&host.id],

@@ -20,8 +20,11 @@ use crate::{deploy::facts::host::Host, read::record::Nodes};
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Installation {
     Staged,
-    /// Every host gets everything before any container changes. A new override, a new network and a
-    /// move all create containers before the rollout.
+    /// Staged, but a host whose override changes gets Compose's inputs with it, before the rollout.
+    /// Both must name the same services.
+    OverrideFirst,
+    /// Every host gets everything before any container changes. A new network and a move of data
+    /// both create containers before the rollout.
     First,
 }
 
@@ -30,13 +33,14 @@ pub(crate) fn installation(
     overrides: &Overrides,
     predictions: &BTreeMap<NodeId, Prediction>,
 ) -> Installation {
-    let changes_host = |host: &Host| {
-        !overrides.is_installed_on(host)
-            || is_reconnected(release.placement, host)
-            || predictions[&host.id].replaces_network
+    let hosts = &release.facts.fleet.hosts;
+    let changes_network = |host: &Host| {
+        is_reconnected(release.placement, host) || predictions[&host.id].replaces_network
     };
-    if release.data.needs_fence() || release.facts.fleet.hosts.values().any(changes_host) {
+    if release.data.needs_fence() || hosts.values().any(changes_network) {
         Installation::First
+    } else if !hosts.values().all(|host| overrides.is_installed_on(host)) {
+        Installation::OverrideFirst
     } else {
         Installation::Staged
     }

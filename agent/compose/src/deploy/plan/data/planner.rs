@@ -9,7 +9,7 @@
 //!
 //! The current copy is the one with the latest data. When services leave a host, weft puts a
 //! *placeholder* in the place. Docker cannot mount it, so they cannot start there without data.
-//! A named volume also gets one on the hosts where its services have never been.
+//! A named volume or a directory in the project also gets one where its services have never been.
 //!
 //! The planner lists every copy that may be current. It continues only if each of them stays on its
 //! host or has a new host to go to. Otherwise the operator must choose. It never ranks copies.

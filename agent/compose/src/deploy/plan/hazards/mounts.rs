@@ -288,7 +288,7 @@ impl Successor<'_> {
 }
 
 /// Reports the paths outside the project that a service mounts, that no deployment copies, and that
-/// are filled on its present host but not on `host`, which it gains.
+/// are filled on its present host but not on `host`, which it gains. A new service comes from here.
 pub(crate) fn missing_paths(
     release: &Release<'_>,
     host: &Host,
@@ -326,7 +326,7 @@ pub(crate) fn missing_paths(
                         former.name, host.name
                     ),
                     remedy: "weft does not copy that path, so provide it there first.".into(),
-                    needs_consent: predecessor.is_some(),
+                    needs_consent: true,
                 });
             }
         }

@@ -1,6 +1,7 @@
 //! Refuses the ports, addresses and names that a service cannot get on a host.
 
 use anyhow::{bail, ensure};
+use weft_control::limits::MAX_PORTS;
 
 use crate::{
     deploy::{
@@ -25,6 +26,7 @@ pub(crate) fn check(release: &Release<'_>, host: &Host) -> anyhow::Result<()> {
             continue;
         }
 
+        check_count(release, project, name)?;
         if let Some(port) = claims.ports.first().filter(|_| service.replicas() > 1) {
             bail!(
                 "{name} has {} replicas on {}, but only one can have the port {port}; use the label \
@@ -53,6 +55,24 @@ pub(crate) fn check(release: &Release<'_>, host: &Host) -> anyhow::Result<()> {
         check_holders(release, host, name, &claims)?;
         check_addresses(host, name, &claims)?;
     }
+    Ok(())
+}
+
+/// Fails if weft would have to publish more ports for a container than its agent accepts.
+fn check_count(release: &Release<'_>, project: &Project, name: &str) -> anyhow::Result<()> {
+    let service = &project.services[name];
+    let on_weft = release.layout.weft_networks(name);
+    let mut publishing =
+        project.networks_of(service).filter(|network| !network.internal).peekable();
+    let is_published_by_weft =
+        publishing.peek().is_some() && publishing.all(|network| on_weft.contains(&network.name));
+
+    let count = service.ports.len();
+    ensure!(
+        count <= MAX_PORTS || !is_published_by_weft,
+        "{name} has {count} ports, but a container on a weft network can publish only {MAX_PORTS}; \
+         narrow its ranges, or replace its ports and networks with `network_mode: host`"
+    );
     Ok(())
 }
 

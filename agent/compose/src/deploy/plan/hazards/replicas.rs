@@ -1,4 +1,4 @@
-//! Finds the services that would get a second, separate set of data under one name.
+//! Finds the services that would get a new set of data: beside another, or in place of a lost one.
 
 use weft_executor::protocol::data::Content;
 use weft_model::NodeId;
@@ -9,7 +9,7 @@ use crate::{
         facts::records::Item,
         plan::{data::survey::Surveyed, release::Release},
     },
-    place::notes::splits_data,
+    place::{notes::splits_data, volumes::has_data},
     read::record::Nodes,
 };
 
@@ -44,6 +44,41 @@ pub(crate) fn split_data(release: &Release<'_>) -> Vec<Hazard> {
                     release.facts.fleet.names(hosts)
                 ),
                 remedy,
+                needs_consent: true,
+            });
+        }
+    }
+    hazards
+}
+
+/// Reports each service that starts empty because the hosts with its data have left the cluster. If
+/// an old copy remains, the operator has had to choose instead.
+pub(crate) fn lost_data(release: &Release<'_>) -> Vec<Hazard> {
+    let placement = release.placement;
+    let fleet = &release.facts.fleet;
+    // A fresh clone has no override, but the hosts remember the placement.
+    let remembered = fleet.hosts.values().max_by_key(|host| host.deployment.revision);
+    let recorded = placement.earlier.record.as_ref().map(|record| &record.services);
+    let earlier = recorded.or_else(|| remembered?.deployment.history.last());
+
+    let mut hazards = Vec::new();
+    for (name, former_hosts) in earlier.into_iter().flatten() {
+        let Some(hosts) = placement.record.services.get(name) else { continue };
+        let is_lost = !former_hosts.iter().any(|host| fleet.is_member(*host))
+            && !placement.before.contains_key(name.as_str())
+            && !placement.is_dormant(name)
+            && has_data(placement.layout, name);
+        let is_chosen = release.data.items.iter().any(|surveyed| {
+            surveyed.usage.services.contains(name) && surveyed.situation.choice.is_some()
+        });
+
+        if is_lost && !is_chosen {
+            hazards.push(Hazard {
+                problem: format!(
+                    "{name} will start empty on {}, because its data was on a host that has left the cluster.",
+                    fleet.names(hosts)
+                ),
+                remedy: "If you have a backup, restore it before the service's clients start.".into(),
                 needs_consent: true,
             });
         }

@@ -16,9 +16,10 @@ use crate::{
 pub(super) fn add(sections: &mut Sections, deployment: &Deployment<'_>) {
     let Facts { fleet, options, .. } = deployment.release.facts;
     let mut reasons: BTreeMap<(&String, Reason), Nodes> = BTreeMap::new();
-    for unit in deployment.units.iter().filter(|unit| unit.status.is_running) {
-        let mut own: Vec<_> = unit.reason.iter().cloned().collect();
-        if unit.may_keep_running() {
+    for unit in &deployment.units {
+        let is_running = unit.status.is_running;
+        let mut own: Vec<_> = unit.reason.iter().filter(|_| is_running).cloned().collect();
+        if unit.may_keep_running() || !is_running {
             own.extend(unit.leaders.iter().cloned().map(Reason::Follows));
         }
         for reason in own {

@@ -18,7 +18,7 @@ CHANGES
 web will start on h2.
 The image of web will be built on h1 and sent to h2, because no deployment has recorded its sources.
 h2 will get 1 kB of files in /var/lib/shop.
-h2 will get a placeholder for shop_data, so that no service starts there without that data.
+h2 will get a placeholder for shop_data and ./uploads, so that no service starts there without that data.
 The bridge shop_default will become a weft network.
 Network shop_default is not encrypted.
 
@@ -66,6 +66,31 @@ h2 will get 1 kB of files in /var/lib/shop.
 }
 
 #[test]
+fn file_restarts_a_service_with_data_only_if_it_has_several_hosts() {
+    let volume = json!({"volumes": {"+": {"type": "volume", "target": "/certificates"}}});
+    let restart = "because of the changes to ./web.conf";
+
+    let replicated = Recording::edited().service("web", volume.clone()).plan().unwrap();
+    let single = Recording::edited().service("web", volume).place("web=h1").plan().unwrap();
+
+    assert!(replicated.text.contains(&format!("h1 and h2, {restart}")), "{}", replicated.text);
+    assert!(!single.text.contains(restart), "{}", single.text);
+}
+
+#[test]
+fn only_a_directory_with_data_gets_a_placeholder() {
+    let is_blocked = |recording: Recording| {
+        let planned = recording.path("h2", UPLOADS, "Missing").plan().unwrap();
+        planned.text.contains("h2 will get a placeholder for ./uploads,")
+    };
+
+    assert!(is_blocked(Recording::unchanged()));
+    assert!(!is_blocked(
+        Recording::unchanged().edit("/fleet/hosts/@h1/copies/1/1/file", json!(true))
+    ));
+}
+
+#[test]
 fn move_stops_only_the_service_with_the_data() {
     let planned = Recording::moved().plan().unwrap();
 
@@ -90,6 +115,31 @@ db gets another address. If web cannot look it up again, as with nginx, run `wef
 
 ");
     assert_eq!(planned.tasks, ["h1 db: Remove", "h2 db: Start"]);
+}
+
+#[test]
+fn plan_names_the_last_release_and_starts_with_a_divergence() {
+    let plan = |ancestry: &str| {
+        let release = json!({
+            "commit": "0123456789abcdef", "edited": true, "user": "ada", "host": "h2", "time": 86_460,
+        });
+        let recording = Recording::edited().edit("", json!({"ancestry": ancestry}));
+        // The last deployment has missed this host.
+        let record = json!({"deployment": {"revision": 9, "release": release}});
+        recording.host("h2", record).plan().unwrap().text
+    };
+    let last =
+        "commit 0123456789ab with uncommitted edits, deployed by ada on h2 at 1970-01-02 00:01 UTC";
+
+    for (ancestry, start) in [
+        ("Descends", "HOST".into()),
+        ("Diverges", format!("HEAD does not descend from the last release: {last}.\nHOST")),
+        ("Unknown", "HEAD of this shallow clone may not descend".into()),
+    ] {
+        let text = plan(ancestry);
+        assert!(text.starts_with(&start), "{text}");
+        assert!(text.contains(&format!("\nThis release replaces {last}.\n")), "{text}");
+    }
 }
 
 #[test]

@@ -14,10 +14,14 @@ use weft_executor::protocol::{
 };
 
 use super::{Exchange, Extent, Host, Response, SECOND, data::Data, respond, volume_path};
-use crate::deploy::simulation::definition::{BROKEN, Mount, NETWORK, PROJECT, Role, Service};
+use crate::deploy::simulation::definition::{
+    BROKEN, CRASHES_LATE, EXITS, Mount, NETWORK, PROJECT, Role, Service,
+};
 
 /// The time for which a health check must fail before Docker calls a container unhealthy.
 const UNHEALTHY_AFTER: i64 = 15 * SECOND;
+/// The time for which a container works before a late crash. It outlasts the next replica's drain.
+const LATE_CRASH_AFTER: i64 = 14 * SECOND;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Network {
@@ -51,10 +55,10 @@ pub(crate) struct Run {
     pub(crate) id: u64,
     /// The ID of the run that owns its network namespace.
     namespace: u64,
-    started: i64,
+    pub(crate) started: i64,
     /// The text of its mounted file at the start, unless that was missing.
     pub(crate) configuration: Option<String>,
-    crashes: u64,
+    pub(crate) crashes: u64,
     pub(crate) is_drained: bool,
 }
 
@@ -135,8 +139,11 @@ impl Host {
             }
         }
 
-        let is_starting = self.now < run.started + service.startup_seconds * SECOND;
-        Some(if is_starting { Condition::Starting } else { Condition::Works })
+        let ready = run.started + service.startup_seconds * SECOND;
+        if service.setting.contains(CRASHES_LATE) && self.now >= ready + LATE_CRASH_AFTER {
+            return Some(Condition::Fails(ready + LATE_CRASH_AFTER));
+        }
+        Some(if self.now < ready { Condition::Starting } else { Condition::Works })
     }
 
     /// Returns the run whose endpoint gets a container's traffic. A sidecar loses it with its owner.
@@ -159,12 +166,15 @@ impl Host {
     /// Ends the jobs that are done, and restarts the containers that have crashed.
     pub(crate) fn run_containers(&mut self) {
         let mut ended = Vec::new();
-        for container in self.containers.values().filter(|container| !container.service.has_check) {
+        let can_end = |container: &&Container| {
+            !container.service.has_check || container.service.setting.contains(CRASHES_LATE)
+        };
+        for container in self.containers.values().filter(can_end) {
             let Some(run) = container.run().filter(|run| self.now >= run.started + SECOND) else {
                 continue;
             };
-            let has_failed = self.condition(container) != Some(Condition::Works);
-            if container.service.role == Role::Job {
+            let has_failed = matches!(self.condition(container), Some(Condition::Fails(_)));
+            if container.service.role == Role::Job || container.service.setting.contains(EXITS) {
                 let state = State::Exited { code: has_failed.into(), started: run.started };
                 ended.push(Container { state, ..container.clone() });
             } else if has_failed {

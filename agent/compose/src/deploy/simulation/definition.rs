@@ -13,8 +13,9 @@ pub(super) const OVERRIDE_FILE: &str = "compose.override.yaml";
 pub(super) const SELECTION_FILE: &str = "compose.override.hosts.yaml";
 /// A container fails if its image, its setting or one of its files has this word in its version.
 pub(super) const BROKEN: &str = "broken";
-/// With this word in its setting, a container works after each start, and crashes some time later.
-pub(super) const CRASHES_LATE: &str = "crashes-late";
+/// With this prefix and a number as its setting, a container works for that many seconds after each
+/// start, and then crashes.
+pub(super) const CRASHES_AFTER: &str = "crashes-after-";
 /// With this word in its setting, a container without a check exits with status 0.
 pub(super) const EXITS: &str = "exits";
 

@@ -14,6 +14,8 @@ use crate::deploy::facts::Options;
 
 /// The time after which every container has started, or is known to fail.
 pub(super) const SETTLING_TIME: Duration = Duration::from_secs(30);
+/// A broken service and its sidecar are refused in turn.
+const MAX_REMEDIES: usize = 2;
 
 #[derive(Clone)]
 pub(super) struct Operator {
@@ -161,26 +163,26 @@ impl Operator {
     /// Runs a command for the whole project. If it refuses to move data until a broken service is
     /// fixed or an empty start is chosen, follows that advice, and repeats it.
     pub(super) async fn deploy_as_advised(&mut self, fault: Option<Fault>) -> Ending {
-        let ending = self.deploy(&[], fault.clone()).await;
-        let Err(error) = &ending.result else { return ending };
-        let message = error.to_string();
+        for _ in 0..MAX_REMEDIES {
+            let ending = self.deploy(&[], fault.clone()).await;
+            let Err(error) = &ending.result else { return ending };
+            let message = error.to_string();
 
-        // A database that has never started has no data to move. Any lost row breaks an invariant.
-        if message.contains("is missing from its host") {
-            for answer in message.lines().filter_map(|line| line.strip_prefix("  touch ")) {
-                self.world.lock().hosts[0].replace_file(answer, "");
+            if let Some((_, advice)) =
+                message.split_once("correct it first with `weft compose deploy ")
+            {
+                let moving = mem::take(&mut self.moving);
+                self.deploy(&[advice.split('`').next().unwrap()], None).await;
+                self.moving = moving;
+            } else if message.contains("is missing from its host") {
+                // A database that has never started has no data. Any lost row breaks an invariant.
+                for answer in message.lines().filter_map(|line| line.strip_prefix("  touch ")) {
+                    self.world.lock().hosts[0].replace_file(answer, "");
+                }
+            } else {
+                return ending;
             }
-            return self.deploy(&[], fault).await;
         }
-
-        let Some((_, advice)) = message.split_once("correct it first with `weft compose deploy ")
-        else {
-            return ending;
-        };
-
-        let moving = mem::take(&mut self.moving);
-        self.deploy(&[advice.split('`').next().unwrap()], None).await;
-        self.moving = moving;
         self.deploy(&[], fault).await
     }
 

@@ -15,13 +15,11 @@ use weft_executor::protocol::{
 
 use super::{Exchange, Extent, Host, Response, SECOND, data::Data, respond, volume_path};
 use crate::deploy::simulation::definition::{
-    BROKEN, CRASHES_LATE, EXITS, Mount, NETWORK, PROJECT, Role, Service,
+    BROKEN, CRASHES_AFTER, EXITS, Mount, NETWORK, PROJECT, Role, Service,
 };
 
 /// The time for which a health check must fail before Docker calls a container unhealthy.
 const UNHEALTHY_AFTER: i64 = 15 * SECOND;
-/// The time for which a container works before a late crash. It outlasts the next replica's drain.
-const LATE_CRASH_AFTER: i64 = 14 * SECOND;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Network {
@@ -140,8 +138,11 @@ impl Host {
         }
 
         let ready = run.started + service.startup_seconds * SECOND;
-        if service.setting.contains(CRASHES_LATE) && self.now >= ready + LATE_CRASH_AFTER {
-            return Some(Condition::Fails(ready + LATE_CRASH_AFTER));
+        if let Some(seconds) = service.setting.strip_prefix(CRASHES_AFTER) {
+            let crash = ready + seconds.parse::<i64>().unwrap() * SECOND;
+            if self.now >= crash {
+                return Some(Condition::Fails(crash));
+            }
         }
         Some(if self.now < ready { Condition::Starting } else { Condition::Works })
     }
@@ -167,7 +168,7 @@ impl Host {
     pub(crate) fn run_containers(&mut self) {
         let mut ended = Vec::new();
         let can_end = |container: &&Container| {
-            !container.service.has_check || container.service.setting.contains(CRASHES_LATE)
+            !container.service.has_check || container.service.setting.contains(CRASHES_AFTER)
         };
         for container in self.containers.values().filter(can_end) {
             let Some(run) = container.run().filter(|run| self.now >= run.started + SECOND) else {

@@ -6,7 +6,7 @@ use rand::RngExt as _;
 
 use super::{STEPS_OF_UPDATE, Scenario};
 use crate::deploy::simulation::{
-    definition::{BROKEN, CRASHES_LATE, EXITS, Mount, OVERRIDE_FILE, SELECTION_FILE, Service},
+    definition::{BROKEN, CRASHES_AFTER, EXITS, Mount, OVERRIDE_FILE, SELECTION_FILE, Service},
     invariants,
     operator::{Edit, SETTLING_TIME},
 };
@@ -41,7 +41,8 @@ impl Scenario {
     pub(crate) async fn crash_late(&mut self) {
         self.deploy_and_settle().await;
 
-        self.operator.edit("web", Edit::Setting, CRASHES_LATE);
+        let seconds = self.random.random_range(12..36);
+        self.operator.edit("web", Edit::Setting, &format!("{CRASHES_AFTER}{seconds}"));
         self.operator.is_release_broken = true;
         if self.operator.deploy(&[], None).await.result.is_ok() {
             invariants::check_no_crash(&self.operator.world.lock().hosts, "web");
@@ -60,7 +61,8 @@ impl Scenario {
         let host = self.other_host_of_web();
 
         self.operator.note(format!("CHMOD on h{}", host + 1));
-        self.operator.world.lock().hosts[host].replace_file(&path, "1").mode = PRIVATE_MODE;
+        let text = self.operator.world.lock().hosts[host].text(&path).unwrap().clone();
+        self.operator.world.lock().hosts[host].replace_file(&path, &text).mode = PRIVATE_MODE;
         for _ in 0..2 {
             self.edit_file_here();
             self.converge(STEPS_OF_UPDATE).await;

@@ -4,6 +4,7 @@
 //! [`summary`] prints that plan, and [`apply`](super::apply) carries out the same value.
 
 pub(super) mod summary;
+pub(super) mod history;
 pub(super) mod deployment;
 pub(super) mod hazards;
 pub(super) mod staging;

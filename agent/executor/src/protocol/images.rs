@@ -46,6 +46,13 @@ pub struct TagImage {
     pub tag: String,
 }
 
+/// Removes a tag, with its image if that has no other. Returns `false`, and leaves the tag, if a
+/// container needs it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct UntagImage {
+    pub tag: String,
+}
+
 /// Writes an archive of an image to the output.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct SaveImage {

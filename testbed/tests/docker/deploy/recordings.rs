@@ -82,6 +82,10 @@ fn observe(site: &Site, options: &str) -> anyhow::Result<Value> {
 
     let mut facts = serde_json::from_str(&text)?;
     tidy(&mut facts);
+    // A plan prints the last release, whose commit and time differ in each run.
+    for host in facts["fleet"]["hosts"].as_object_mut().into_iter().flat_map(Map::values_mut) {
+        host["deployment"]["release"] = Value::Null;
+    }
     let recording = json!({"ids": ids, "facts": facts});
     let lab = site.lab.dir().display().to_string();
     ensure!(!recording.to_string().contains(&lab), "the facts have the lab's path: {recording}");

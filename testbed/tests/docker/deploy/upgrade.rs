@@ -44,6 +44,12 @@ fn project_passes_between_releases() -> anyhow::Result<()> {
     deploy(&site, current, "--force --place db=h2")?;
     expect_release(&site, 4)?;
     expect_rows_on(&site, 2)?;
+
+    // The hosts have kept the previous release's build too.
+    site.sh(1, "echo 3 | tee site.conf >web/main")?;
+    let back = deploy(&site, current, "")?;
+    assert!(back.contains("earlier build"), "{back}");
+    expect_release(&site, 3)?;
     site.lab.finish();
     Ok(())
 }

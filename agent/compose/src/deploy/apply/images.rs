@@ -5,6 +5,7 @@
 
 mod build;
 mod archive;
+pub(super) mod kept;
 mod snapshot;
 mod transfer;
 
@@ -38,6 +39,10 @@ pub(super) struct Delivery {
 impl Delivery {
     pub(super) fn install(&self, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
         let failure = failed(&host.name, &format!("tagging {}", self.tag));
+        if let Some(record) = &self.record {
+            kept::keep(host, &self.tag, record).context(failure.clone())?;
+        }
+
         let own_tag = (self.moves_tag && !self.tag.contains('@')).then_some(&self.tag);
         for tag in own_tag.into_iter().chain(&self.aliases) {
             host.call(TagImage { id: self.image.id.clone(), tag: tag.clone() })
@@ -82,7 +87,10 @@ impl Courier<'_> {
     fn deliver(&mut self, supply: &Supply) -> anyhow::Result<()> {
         let original = match (&supply.supplier, &supply.job) {
             (Supplier::Existing { host, image }, _) => {
-                Original::found(supply, *host, image.clone())
+                let recipe = supply.recipe.filter(|_| supply.is_reused);
+                let aliases =
+                    recipe.map_or_default(|index| self.facts.recipes.all[index].aliases.clone());
+                Original { aliases, ..Original::found(supply, *host, image.clone()) }
             }
             (Supplier::Build { .. }, job) => {
                 self.build(supply, job.as_ref().expect("every build has a job"))?

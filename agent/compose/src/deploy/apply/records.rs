@@ -78,6 +78,7 @@ fn begin_on(deployment: &Deployment<'_>, host: &mut LiveHost<'_>) -> anyhow::Res
     let fleet = &release.facts.fleet;
     let mut record = host.deployment.clone();
     record.revision = fleet.next_revision();
+    record.release = Some(release.facts.release.clone());
     record.directory = Some(host.directory.clone());
     record.hosts.extend(fleet.hosts.keys());
     record.pending = Some(Pending {

@@ -27,7 +27,9 @@ use crate::deploy::{
         container::Container,
         fleet::Fleet,
         host::Host,
-        records::{self, Built, DataRecord, DeploymentRecord, FilesRecord, MountsRecord},
+        records::{
+            self, Built, DataRecord, DeploymentRecord, FilesRecord, KeptRecord, MountsRecord,
+        },
         workspace::Workspace,
     },
     plan::overrides::Texts,
@@ -267,6 +269,14 @@ impl LiveHost<'_> {
     pub(crate) fn save_built(&mut self, tag: &str, built: Built) -> anyhow::Result<()> {
         if self.images.built.insert(tag.into(), built.clone()) != Some(built) {
             self.write_record(records::IMAGES, &self.images)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn save_kept(&mut self, kept: KeptRecord) -> anyhow::Result<()> {
+        if kept != self.kept {
+            self.write_record(records::KEPT, &kept)?;
+            self.kept = kept;
         }
         Ok(())
     }

@@ -116,7 +116,8 @@ fn inspect(
 
     let project = &workspace.project;
     let cached_files = remote_files::cached_record(project, member.id, connection)?;
-    let mut names = vec![records::DEPLOYMENT, records::DATA, records::IMAGES, records::MOUNTS];
+    let mut names =
+        vec![records::DEPLOYMENT, records::DATA, records::IMAGES, records::KEPT, records::MOUNTS];
     if cached_files.is_none() {
         names.push(records::FILES);
     }
@@ -142,6 +143,7 @@ fn inspect(
         copies: recorded_copies.copies(),
         recorded_copies,
         images: parse_record(texts.next().flatten(), project)?,
+        kept: parse_record(texts.next().flatten(), project)?,
         mounts: parse_record(texts.next().flatten(), project)?,
         files: parse_record(texts.next().flatten().or(cached_files), project)?,
         readings: Readings::default(),

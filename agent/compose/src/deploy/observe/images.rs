@@ -32,6 +32,7 @@ pub(super) fn read(
         .filter(is_user)
         .map(|container| container.image.clone())
         .collect_tree();
+    tags.extend(host.kept.builds.iter().map(|kept| kept.kept_tag.clone()));
     let references: Vec<String> = tags.union(&ids).cloned().collect();
 
     let images = connection.call(InspectImages { references: references.clone() })?;

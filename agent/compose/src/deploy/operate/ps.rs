@@ -1,13 +1,13 @@
 //! `weft compose ps`.
 
-use std::collections::BTreeSet;
+use std::io::Write as _;
 
 use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
 use weft_api::client::Client;
 use weft_executor::protocol::{data::PeekRecord, docker::ListContainers};
-use weft_terminal::{duration, output::Output};
+use weft_terminal::{duration, escape, output::Output};
 
 use super::{Failures, Installation, Target};
 use crate::{
@@ -16,9 +16,13 @@ use crate::{
         connections::in_parallel,
         facts::{
             container::Container,
-            records::{DEPLOYMENT, DeploymentRecord},
+            records::{DEPLOYMENT, DeploymentRecord, ReleaseRecord},
         },
-        plan::{backends::Backends, health::State},
+        plan::{
+            backends::Backends,
+            health::{Past, State},
+            history,
+        },
     },
     read::hosts::Host,
 };
@@ -26,7 +30,8 @@ use crate::{
 /// List a project's containers on all of its hosts
 ///
 /// Also lists the stopped containers, and each service that lacks a container on one of its hosts.
-/// Marks each container whose host has missed the last deployment.
+/// Shows the last deployment's commit, user, host and time, and marks each container whose host has
+/// missed it.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft compose ps
@@ -48,6 +53,8 @@ struct Row {
     image_id: Option<String>,
     /// Whether the last deployment has not reached the container's host.
     missed_deployment: bool,
+    /// The release of the last deployment that has reached it.
+    release: Option<ReleaseRecord>,
     /// Docker's state, or `unknown` on an unreachable host. Without a container, it is `inactive`
     /// for a service with a profile, and otherwise `missing`.
     state: String,
@@ -66,7 +73,10 @@ impl Ps {
             hosts.insert(0, &installation.state.hosts[0]);
         }
         let results = in_parallel(&hosts, |host| Listing::read(&installation, host));
-        let last_revision = results.iter().flatten().map(|listing| listing.revision).max();
+        let records = results.iter().flatten().map(|listing| &listing.record);
+        let last = records.max_by_key(|record| (record.revision, record.pending.is_some()));
+        let last_revision = last.map(|record| record.revision);
+        let last_release = last.and_then(history::describe);
 
         let mut failures = Failures::default();
         let mut rows = Vec::new();
@@ -89,15 +99,26 @@ impl Ps {
                     rows.push(Row::without_container(service, host, state));
                 }
                 for container in replicas {
-                    let missed_deployment = Some(listing.revision) < last_revision;
-                    rows.push(Row { missed_deployment, ..Row::of(container, host, &backends) });
+                    let missed_deployment = Some(listing.record.revision) < last_revision;
+                    let release = listing.record.release.clone();
+                    rows.push(Row {
+                        missed_deployment,
+                        release,
+                        ..Row::of(container, host, &backends)
+                    });
                 }
             }
         }
 
         rows.sort_by_key(|row| (row.service.clone(), row.host.clone(), row.container.clone()));
         let titles = ["SERVICE", "HOST", "CONTAINER", "IMAGE", "IMAGE ID", "STATUS"];
-        out.show_all(&rows, titles, Row::cells)?;
+        out.show(&rows, |out| {
+            out.table(titles, rows.iter().map(Row::cells))?;
+            match &last_release {
+                Some(release) => writeln!(out, "\nLast release: {}.", escape::line(release)),
+                None => Ok(()),
+            }
+        })?;
         failures.into_result()
     }
 }
@@ -105,8 +126,7 @@ impl Ps {
 /// The project on one host.
 struct Listing {
     containers: Vec<Container>,
-    /// The number of the last deployment that has reached the host.
-    revision: u64,
+    record: DeploymentRecord,
 }
 
 impl Listing {
@@ -124,7 +144,7 @@ impl Listing {
             }
             None => DeploymentRecord::default(),
         };
-        Ok(Self { containers, revision: record.revision })
+        Ok(Self { containers, record })
     }
 
     fn replicas_of(&self, service: &str) -> impl Iterator<Item = &Container> {
@@ -134,7 +154,7 @@ impl Listing {
 
 impl Row {
     fn of(container: &Container, host: &Host, backends: &Backends<'_>) -> Self {
-        let health = backends.health(host.id, container, &BTreeSet::new());
+        let health = backends.health(host.id, container, Past::NoneRan);
         let uptime = duration::rounded(container.uptime().as_secs());
         let status = match container.exit_code() {
             Some(code) => format!("exited with status {code}"),
@@ -152,6 +172,7 @@ impl Row {
             image: Some(container.tag.clone()),
             image_id: Some(container.image.clone()),
             missed_deployment: false,
+            release: None,
             state: container.state.status.clone(),
             status,
         }
@@ -165,6 +186,7 @@ impl Row {
             image: None,
             image_id: None,
             missed_deployment: false,
+            release: None,
             state: state.into(),
             status: state.into(),
         }

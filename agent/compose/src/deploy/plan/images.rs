@@ -3,7 +3,8 @@
 //! Compose runs whatever image a tag names on a host, so the plan decides what each tag names. The
 //! services that share a tag form a group, and get one supplier for each host:
 //!
-//! 1. If something asks for a new image, it is built or pulled once, for all hosts.
+//! 1. If something asks for a new image, it is built or pulled once, for all hosts. A [kept] build
+//!    from the same sources takes the place of a new one.
 //! 2. Otherwise a service that is new on a host gets the image that it runs elsewhere.
 //! 3. Any other host keeps its tag. If replicas differ as a result, the plan says so.
 
@@ -13,6 +14,7 @@ mod travel;
 mod arrivals;
 mod notes;
 mod builds;
+pub(crate) mod kept;
 mod versions;
 mod group;
 mod published;
@@ -60,6 +62,8 @@ pub(crate) struct Supply {
     pub(crate) targets: Nodes,
     /// The targets whose tag changes, or may change.
     pub(crate) receivers: Nodes,
+    /// Whether the image is an earlier build, which some host has [kept].
+    pub(crate) is_reused: bool,
     /// Whether a registry may have the image.
     pub(crate) is_published: bool,
     /// The targets' record of an image that the project can build. A new one gets its fingerprint later.
@@ -194,6 +198,10 @@ fn supplies(group: &Group<'_>, suppliers: &Suppliers) -> Vec<Supply> {
             continue;
         }
 
+        let is_reused = matches!(
+            supplier,
+            Supplier::Existing { image, .. } if kept::record_of(group, image).is_some()
+        );
         let demands = group.demands.iter().filter(|demand| targets.contains(&demand.host));
         supplies.push(Supply {
             tag: group.tag.into(),
@@ -204,6 +212,7 @@ fn supplies(group: &Group<'_>, suppliers: &Suppliers) -> Vec<Supply> {
             job: builds::job_for(group, supplier),
             targets,
             receivers,
+            is_reused,
             is_published: group.build().is_none() && !group.is_local_only(),
             record,
         });

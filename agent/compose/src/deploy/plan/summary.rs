@@ -19,7 +19,7 @@ use weft_terminal::{
 };
 
 use self::{sections::Sections, services::Services};
-use super::{data::survey::Surveyed, deployment::Deployment, hazards::Hazard, size::size};
+use super::{data::survey::Surveyed, deployment::Deployment, hazards::Hazard, history, size::size};
 use crate::{
     place::{layout::Layout, placement::Placement},
     read::record::{Hosts, services_on, used_hosts},
@@ -37,6 +37,9 @@ pub(crate) struct Summary<'a> {
     /// The deployment's other effects, as text for the operator.
     effects: Vec<String>,
     findings: &'a [Advice],
+    /// The warning that precedes the plan.
+    #[serde(skip)]
+    divergence: Option<String>,
     #[serde(skip)]
     rows: Vec<[String; 2]>,
     #[serde(skip)]
@@ -74,11 +77,9 @@ impl<'a> Summary<'a> {
         let mut sections = sections(deployment);
         let context = context(deployment);
         let Sections { changes, routine, interruptions, risks } = &sections;
-        let effects = [changes, routine, &context, interruptions, risks]
-            .into_iter()
-            .flatten()
-            .cloned()
-            .collect();
+        let divergence = history::divergence(facts);
+        let lines = [changes, routine, &context, interruptions, risks].into_iter().flatten();
+        let effects = divergence.iter().chain(lines).cloned().collect();
 
         let placement = deployment.release.placement;
         if !sections.changes.is_empty() || !placement.is_unchanged() {
@@ -95,6 +96,7 @@ impl<'a> Summary<'a> {
         Ok(Self {
             project: &fleet.workspace.project,
             dry_run: facts.options.is_dry_run,
+            divergence,
             rows: rows.collect(),
             hosts,
             moves,
@@ -112,6 +114,7 @@ impl<'a> Summary<'a> {
             risks.extend([format!("{}: {problem}", severity.as_str()), format!("  → {remedy}")]);
         }
 
+        print_lines(out, &self.divergence)?;
         if changes.is_empty() && interruptions.is_empty() {
             if routine.is_empty() && risks.is_empty() {
                 writeln!(out, "Every host is up to date.")?;
@@ -195,6 +198,9 @@ fn sections(deployment: &Deployment<'_>) -> Sections {
 /// Returns the facts that matter only beside a change.
 fn context(deployment: &Deployment<'_>) -> Vec<String> {
     let mut lines = Vec::new();
+    let last_release = history::describe(deployment.release.facts.fleet.latest_record());
+    lines.extend(last_release.map(|release| format!("This release replaces {release}.")));
+
     let scope = &deployment.release.workload.scope;
     if !scope.is_whole() {
         lines.push(format!("Only {} will be updated.", join_with_and(&scope.named)));

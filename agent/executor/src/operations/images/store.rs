@@ -20,7 +20,7 @@ use crate::{
         step::{Host, Step},
     },
     protocol::images::{
-        DRAFTS, Image, InspectImages, ListImages, RemoveDrafts, TagImage, canonical_tag,
+        DRAFTS, Image, InspectImages, ListImages, RemoveDrafts, TagImage, UntagImage, canonical_tag,
     },
 };
 
@@ -75,6 +75,16 @@ impl Operation for ListImages {
 impl Operation for TagImage {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         tag(step.host, &self.id, &self.tag)
+    }
+}
+
+impl Operation for UntagImage {
+    fn perform(self, step: &mut Step<'_>) -> anyhow::Result<bool> {
+        match run(step.host.docker().args(["image", "rm", "--no-prune", "--", &self.tag])) {
+            Err(error) if error.to_string().contains("conflict:") => Ok(false),
+            Err(error) if !error.to_string().contains("No such image") => Err(error),
+            _ => Ok(true),
+        }
     }
 }
 

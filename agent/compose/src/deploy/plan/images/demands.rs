@@ -7,11 +7,16 @@ use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     refusal::Refusal,
-    situation::{BaseBuild, Build, Demand, ImageStore, ImageUser, PullPolicy, Situation},
+    situation::{
+        BaseBuild, Build, Demand, ImageStore, ImageUser, KeptImage, PullPolicy, Situation,
+    },
 };
 use crate::{
     deploy::{
-        facts::{container::Container, fleet::Fleet, host::Host, recipes::Recipes, views::Views},
+        facts::{
+            container::Container, fleet::Fleet, host::Host, recipes::Recipes, records::KeptBuild,
+            views::Views,
+        },
         plan::{
             data::{DataPlan, planner::Action},
             scope::Scope,
@@ -125,6 +130,7 @@ impl Demands<'_> {
             is_named: recipe.is_named,
             bases: bases.collect(),
             uses_ssh: recipe.uses_ssh,
+            is_remote: recipe.has_remote_context(),
             exposures: recipe.exposures.clone(),
             ignored_since: recipe.ignored_since,
             mounted_sources: recipe.mounted_sources.clone(),
@@ -172,6 +178,11 @@ impl Demands<'_> {
                 image: images.get(&container.image).cloned(),
                 is_running: container.is_running(),
             });
+        }
+        for KeptBuild { tag, kept_tag, built } in host.kept.builds.iter().cloned() {
+            let image =
+                images.get(&kept_tag).filter(|image| image.fingerprint == built.fingerprint);
+            store.kept.extend(image.cloned().map(|image| KeptImage { tag, built, image }));
         }
         store.tags = images.clone();
         store.tags.retain(|reference, _| tags.contains(reference.as_str()));

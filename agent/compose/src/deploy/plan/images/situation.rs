@@ -43,6 +43,14 @@ pub(crate) struct ImageStore {
     pub(crate) containers: Vec<ImageUser>,
     /// The host's record of its built images, by tag.
     pub(crate) built: BTreeMap<String, Built>,
+    pub(crate) kept: Vec<KeptImage>,
+}
+
+/// An earlier build for `tag`, which the host still has.
+pub(crate) struct KeptImage {
+    pub(crate) tag: String,
+    pub(crate) built: Built,
+    pub(crate) image: Image,
 }
 
 /// A container that has run.
@@ -84,6 +92,8 @@ pub(crate) struct Build {
     pub(crate) is_named: bool,
     pub(crate) bases: Vec<BaseBuild>,
     pub(crate) uses_ssh: bool,
+    /// Whether a context is a URL.
+    pub(crate) is_remote: bool,
     pub(crate) exposures: Vec<Exposure>,
     pub(crate) ignored_since: i64,
     pub(crate) mounted_sources: Paths,
@@ -146,6 +156,13 @@ impl Situation {
         let PullPolicy::After(seconds) = demand.policy else { return false };
         let image = self.hosts[&demand.host].tags.get(&demand.tag);
         demand.is_updated && self.now - image.map_or(0, |image| image.tagged) >= seconds
+    }
+}
+
+impl Build {
+    /// Returns whether `built` has this build's settings and sources.
+    pub(crate) fn matches(&self, built: &Built) -> bool {
+        built.settings == self.identity.settings && built.sources == self.identity.sources
     }
 }
 

@@ -8,6 +8,7 @@ use crate::{
     deploy::{
         facts::fleet::Fleet,
         plan::{
+            history::date,
             images::{BuildReason, Note, Supplier, Supply},
             release::Release,
         },
@@ -48,6 +49,11 @@ fn supplier(supply: &Supply, fleet: &Fleet) -> String {
             ),
             None => format!("{receivers} will get the latest {tag}."),
         },
+        Supplier::Existing { image, .. } if supply.is_reused => format!(
+            "The image of {services} will be its earlier build of {}, which has the same sources \
+             and settings.",
+            date(image.created)
+        ),
         Supplier::Existing { host, .. } => {
             format!("{receivers} will get the version of {tag} that {} has.", fleet.name(*host))
         }

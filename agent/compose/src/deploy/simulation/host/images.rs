@@ -70,6 +70,7 @@ impl Host {
             Request::LoadImage(_) => self.load_archive(exchange.input).and_then(respond),
             Request::BuildInPlace(request) => self.build(request).and_then(respond),
             Request::TagImage(TagImage { id, tag }) => self.tag(id, tag).and_then(respond),
+            Request::UntagImage(request) => respond(self.untag(&request.tag)),
             Request::RemoveDrafts(_) => {
                 self.remove_drafts();
                 respond(())
@@ -124,6 +125,19 @@ impl Host {
         self.images.entry(id.into()).and_modify(|image| image.tagged = self.now / SECOND);
         self.tags.insert(canonical_tag(tag), id.into());
         Ok(())
+    }
+
+    /// Like Docker, refuses to remove the last tag of a container's image.
+    fn untag(&mut self, tag: &str) -> bool {
+        let Some(id) = self.tags.get(tag).cloned() else { return true };
+        if self.tags.values().filter(|tagged| **tagged == id).count() == 1 {
+            if self.containers.values().any(|container| container.image == id) {
+                return false;
+            }
+            self.images.remove(&id);
+        }
+        self.tags.remove(tag);
+        true
     }
 
     fn remove_drafts(&mut self) {

@@ -17,7 +17,7 @@ bench-changes: deps bench-build ## Compare the CPU time of a change in a small a
 bench-converge: deps bench-build ## Measure the time from an attach until another host reaches the container
 	$(BENCH) bench-converge
 
-bench-deploy: deps engine-deps current-programs lab-build ## Measure the traffic, reads, memory and round trips of weft compose deploy, and how long a move stops its service
+bench-deploy: deps engine-deps current-programs lab-build ## Measure the traffic, reads, memory, CPU time and round trips of weft compose deploy, and how long a move stops its service
 	@deploy/deps.sh ssh
 	WEFT_PROGRAMS=$(PROGRAMS) \
 	$(SUITE) 'ignored($@) | ignored(test-deploy) & (test(one_changed_layer) | test(outage_of_a_move))' --no-capture

@@ -43,7 +43,10 @@ pub(crate) async fn render<'a>(
     let encrypts_new = encryption::needs_option(placement.layout, &detours);
     let layout = Layout { encrypts_new, ..placement.layout.clone() };
     let tunnel_faults = encryption::find_faults(agent, &layout, placement).await?;
-    verify(program, files, &layout, record)?;
+    let new_files = texts(files, &layout, record)?;
+    if new_files.iter().any(NewFile::is_changed) {
+        verify(program, files, &layout, record)?;
+    }
 
     let mut outcome = whole_project(program, &layout, record)?;
     outcome.advice.extend(encryption::broken_tunnels(&layout, &tunnel_faults));
@@ -54,7 +57,7 @@ pub(crate) async fn render<'a>(
         outcome.advice.extend(recreated.map(|advice| advice.relevant(Relevance::Never)));
     }
 
-    Ok(Rendered { files: texts(files, &layout, record)?, layout, outcome, tunnel_faults })
+    Ok(Rendered { files: new_files, layout, outcome, tunnel_faults })
 }
 
 /// Renders the file that selects each host's services, followed by the override that includes it.

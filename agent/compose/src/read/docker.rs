@@ -18,21 +18,34 @@ impl Docker {
     pub(super) const PLAIN: Self = Self { words: &["docker"] };
     const THROUGH_SUDO: Self = Self { words: &["sudo", "-n", "docker"] };
 
-    /// Reaches Docker as a deployment does on every host: directly, or else through sudo.
-    pub(super) fn for_deployment() -> anyhow::Result<Self> {
-        match Self::PLAIN.version() {
-            Ok(_) => Ok(Self::PLAIN),
-            Err(_) if Self::THROUGH_SUDO.version().is_ok() => Ok(Self::THROUGH_SUDO),
-            Err(error) => Err(error),
-        }
+    /// Reaches Docker as a deployment does on every host: directly, or else through sudo. Also
+    /// returns its version.
+    pub(super) fn for_deployment() -> anyhow::Result<(Self, String)> {
+        let reach = |docker: Self| docker.version().map(|version| (docker, version));
+        reach(Self::PLAIN).or_else(|error| reach(Self::THROUGH_SUDO).map_err(|_| error))
     }
 
     pub(super) fn version(self) -> anyhow::Result<String> {
         Ok(self.run(&["version", "--format", "{{.Server.Version}}"])?.trim().into())
     }
 
+    /// Returns the result of [`Self::inspect`] for each of `names`. That takes one command, unless
+    /// an object is missing.
+    pub(super) fn inspect_all(
+        self,
+        kind: &str,
+        names: &[&str],
+    ) -> anyhow::Result<Vec<Option<Value>>> {
+        if names.len() > 1
+            && let Ok(text) = self.run(&[&[kind, "inspect", "--"], names].concat())
+        {
+            return Ok(serde_json::from_str(&text)?);
+        }
+        names.iter().map(|name| self.inspect(kind, name)).collect()
+    }
+
     /// Returns the output of `docker KIND inspect`, or `None` if there is no such object.
-    pub(super) fn inspect(self, kind: &str, name: &str) -> anyhow::Result<Option<Value>> {
+    fn inspect(self, kind: &str, name: &str) -> anyhow::Result<Option<Value>> {
         match self.run(&[kind, "inspect", "--", name]) {
             Ok(text) => Ok(serde_json::from_str::<Vec<Value>>(&text)?.pop()),
             Err(error) if is_missing(&error.to_string()) => Ok(None),

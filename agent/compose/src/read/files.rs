@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 
 use super::{
     own_file::{DRAFT_PREFIX, Kind, OwnFile, file_name},
-    program::{Defaults, Program, has_only_podman, release},
+    program::{Defaults, Program, release},
     record::{HOSTS, Hosts, Record, parse_comment},
 };
 
@@ -81,7 +81,7 @@ impl Files {
             program.version
         );
         ensure!(
-            !has_only_podman(),
+            !program.is_for_podman(),
             "only Docker can run a placement; `weft compose check` lists the changes for Podman"
         );
         ensure!(

@@ -35,10 +35,11 @@ pub(crate) const OVERRIDES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-/// A dummy project for reading `COMPOSE_FILE` and `COMPOSE_PATH_SEPARATOR`. Compose interpolates
-/// their values into its labels.
+/// A dummy project for reading Compose's own variables. Compose interpolates their values into its
+/// labels.
 const VARIABLES_PROBE: &str = r#"{name: probe, services: {probe: {image: probe, labels: {
-    list: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}"}}}}"#;
+    list: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}",
+    compatibility: "${COMPOSE_COMPATIBILITY:-}"}}}}"#;
 /// A dummy project for reading the separator. Compose names its image `probe-probe` or `probe_probe`.
 const SEPARATOR_PROBE: &str = "{services: {probe: {build: .}}}";
 
@@ -124,6 +125,8 @@ pub(crate) struct Program {
     prints_warnings: bool,
     /// The result of [`Self::separator`].
     separator: OnceLock<String>,
+    /// Whether `COMPOSE_COMPATIBILITY` is set for the working directory, once that has been read.
+    has_compatibility: OnceLock<bool>,
     pub(crate) is_docker_stopped: bool,
 }
 
@@ -150,6 +153,7 @@ impl Program {
                 input,
                 prints_warnings: true,
                 separator: OnceLock::new(),
+                has_compatibility: OnceLock::new(),
                 is_docker_stopped,
             });
         }
@@ -201,6 +205,10 @@ impl Program {
         }
 
         let directory = self.directory()?;
+        if directory == Path::new(".") && self.has_compatibility.get() == Some(&false) {
+            return Ok(self.separator.get_or_init(|| "-".into()));
+        }
+
         let mut probe = self.merging(SEPARATOR_PROBE);
         probe.project_options.file = vec!["-".into()];
         probe.project_options.project_name = Some("probe".into());
@@ -324,6 +332,8 @@ impl Program {
         let mut service = probe.parse(&["config"])?.services.remove("probe").unwrap_or_default();
         let list = service.labels.remove("list").unwrap_or_default();
         let separator = service.labels.remove("separator").unwrap_or_default();
+        let compatibility = service.labels.remove("compatibility").unwrap_or_default();
+        self.has_compatibility.get_or_init(|| !compatibility.is_empty());
 
         if list.is_empty() {
             return Ok(Defaults::search(separator)?);

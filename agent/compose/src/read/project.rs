@@ -304,6 +304,14 @@ impl Project {
         self.document[SEPARATOR_KEY] = separator.into();
     }
 
+    /// Returns whether Compose has printed the same document for both projects.
+    pub(crate) fn equals(mut self, other: &Self) -> bool {
+        if other.needs_separator() {
+            self.set_separator(other.separator());
+        }
+        self.document == other.document
+    }
+
     /// Returns whether weft needs a name that has the separator: that of a built image, or of the
     /// container whose volumes another one mounts.
     pub(super) fn needs_separator(&self) -> bool {

@@ -3,13 +3,27 @@
 use std::process::{Command, Stdio};
 
 use anyhow::bail;
+use serde_json::Value;
 
-#[derive(Clone, Copy, Default)]
+use crate::compose_plugin::{ComposePlugin, is_docker_plain};
+
 pub(crate) struct Programs {
     /// The words before each command.
     sudo: &'static [&'static str],
-    /// Whether Compose is the program `docker-compose`, because Docker lacks the plugin.
-    is_standalone: bool,
+    /// The words that run Compose.
+    compose: Vec<String>,
+    pub(super) plugin: Option<ComposePlugin>,
+    /// The output of `docker version`.
+    pub(super) version: Value,
+    /// The output of `docker info`, or `null` if that has failed.
+    pub(super) info: Value,
+}
+
+impl Default for Programs {
+    fn default() -> Self {
+        let compose = vec!["docker".into(), "compose".into()];
+        Self { sudo: &[], compose, plugin: None, version: Value::Null, info: Value::Null }
+    }
 }
 
 impl Programs {
@@ -19,14 +33,12 @@ impl Programs {
         let prefixes: [&[&str]; 3] = [&[], &["sudo", "-n", "--preserve-env=PWD"], &["sudo", "-n"]];
 
         for (position, sudo) in prefixes.into_iter().enumerate() {
-            let programs = Self { sudo, is_standalone: false };
+            let programs = Self { sudo, ..Self::default() };
             let is_last = position == prefixes.len() - 1;
             let errors = if is_last { Stdio::inherit() } else { Stdio::null() };
 
-            if succeeds(programs.docker().arg("version").stderr(errors)) {
-                let has_plugin =
-                    succeeds(programs.compose("/").arg("version").stderr(Stdio::null()));
-                return Ok(Self { sudo, is_standalone: !has_plugin });
+            if let Some(version) = programs.describe("version", errors) {
+                return Ok(Self { version, ..programs }.with_compose());
             }
         }
         bail!(
@@ -40,11 +52,36 @@ impl Programs {
     }
 
     pub(crate) fn compose(&self, directory: &str) -> Command {
-        let words: &[&str] =
-            if self.is_standalone { &["docker-compose"] } else { &["docker", "compose"] };
-        let mut compose = self.command(words);
+        let words: Vec<_> = self.compose.iter().map(String::as_str).collect();
+        let mut compose = self.command(&words);
         compose.current_dir(directory).env("PWD", directory);
         compose
+    }
+
+    fn with_compose(mut self) -> Self {
+        self.info = self.describe("info", Stdio::null()).unwrap_or_default();
+        self.plugin = ComposePlugin::listed_in(&self.info["ClientInfo"]);
+
+        self.compose = match &self.plugin {
+            // A rule of sudo may allow only `docker`.
+            Some(plugin) if self.sudo.is_empty() && is_docker_plain() => vec![plugin.path.clone()],
+            None if !self.has_compose_command() => vec!["docker-compose".into()],
+            _ => return self,
+        };
+        self
+    }
+
+    /// Returns whether `docker compose` works. A script can provide it without a plugin.
+    fn has_compose_command(&self) -> bool {
+        let output = self.docker().args(["compose", "version"]).output();
+        output.is_ok_and(|output| output.status.success())
+    }
+
+    /// Returns the output of `docker TOPIC`, or `None` if that fails.
+    fn describe(&self, topic: &str, errors: Stdio) -> Option<Value> {
+        let output = self.docker().args([topic, "--format", "{{json .}}"]).stderr(errors).output();
+        let output = output.ok().filter(|output| output.status.success())?;
+        Some(serde_json::from_slice(&output.stdout).unwrap_or_default())
     }
 
     fn command(&self, words: &[&str]) -> Command {
@@ -53,8 +90,4 @@ impl Programs {
         command.args(&words[1..]);
         command
     }
-}
-
-fn succeeds(command: &mut Command) -> bool {
-    command.stdin(Stdio::null()).stdout(Stdio::null()).status().is_ok_and(|status| status.success())
 }

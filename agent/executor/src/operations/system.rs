@@ -7,7 +7,6 @@ use std::{
     net::{IpAddr, Ipv6Addr},
     panic,
     path::Path,
-    process::Command,
     thread::{self, ScopedJoinHandle},
     time::Instant,
 };
@@ -22,6 +21,7 @@ use weft_model::CollectTree as _;
 
 use super::{
     Account, Operation, docker, lock,
+    programs::Programs,
     step::{Host, Step},
 };
 use crate::{
@@ -120,45 +120,40 @@ impl Operation for StoreForeground {
 }
 
 fn inspect_system(host: &Host) -> anyhow::Result<System> {
-    let text = |command: &mut Command| -> anyhow::Result<String> {
-        Ok(String::from_utf8_lossy(&host.run(command)?).trim().into())
+    let Programs { version, info, .. } = &host.login.programs;
+    let architecture =
+        version["Server"]["Arch"].as_str().context("cannot read `docker version`")?;
+    let docker_root = info["DockerRootDir"].as_str().context("cannot read `docker info`")?;
+    // Docker names its directory after the mapping.
+    let is_remapped = info["SecurityOptions"].to_string().contains("name=userns");
+    let user_mapping = docker_root.rsplit('/').next().filter(|_| is_remapped);
+
+    let login = Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() };
+    let login_name = match find_entry(host, Database::Users, &login.uid.to_string())? {
+        Some(entry) => entry.name,
+        None => login.uid.to_string(),
     };
-    let info_format = "{{.SecurityOptions}}\n{{.DockerRootDir}}";
 
-    thread::scope(|scope| {
-        let compose_version = scope.spawn(|| text(host.compose("/").args(["version", "--short"])));
-        let info = scope.spawn(|| text(host.docker().args(["info", "--format", info_format])));
-        let architecture =
-            scope.spawn(|| text(host.docker().args(["version", "--format", "{{.Server.Arch}}"])));
-
-        let login = Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() };
-        let login_name = match find_entry(host, Database::Users, &login.uid.to_string())? {
-            Some(entry) => entry.name,
-            None => login.uid.to_string(),
-        };
-        let users = users(host)?;
-
-        let info = join(info)?;
-        let (security, docker_root) =
-            info.split_once('\n').context("cannot parse Docker's output")?;
-        // Docker names its directory after the mapping.
-        let user_mapping =
-            docker_root.rsplit('/').next().filter(|_| security.contains("name=userns"));
-
-        Ok(System {
-            compose_version: join(compose_version)
-                .context("cannot run Compose; install its plugin")?,
-            docker_root: docker_root.into(),
-            user_mapping: user_mapping.map(Into::into),
-            architecture: join(architecture)?,
-            login_name,
-            login,
-            users,
-            addresses: parse_addresses(&read_proc("net/fib_trie")?, &read_proc("net/if_inet6")?),
-            binds_any_ipv4: read_proc("sys/net/ipv4/ip_nonlocal_bind")?.trim() == "1",
-            binds_any_ipv6: read_proc("sys/net/ipv6/ip_nonlocal_bind")?.trim() == "1",
-        })
+    Ok(System {
+        compose_version: compose_version(host).context("cannot run Compose; install its plugin")?,
+        docker_root: docker_root.into(),
+        user_mapping: user_mapping.map(Into::into),
+        architecture: architecture.into(),
+        login_name,
+        login,
+        users: users(host)?,
+        addresses: parse_addresses(&read_proc("net/fib_trie")?, &read_proc("net/if_inet6")?),
+        binds_any_ipv4: read_proc("sys/net/ipv4/ip_nonlocal_bind")?.trim() == "1",
+        binds_any_ipv6: read_proc("sys/net/ipv6/ip_nonlocal_bind")?.trim() == "1",
     })
+}
+
+fn compose_version(host: &Host) -> anyhow::Result<String> {
+    if let Some(plugin) = &host.login.programs.plugin {
+        return Ok(plugin.version.clone());
+    }
+    let printed = host.run(host.compose("/").args(["version", "--short"]))?;
+    Ok(String::from_utf8_lossy(&printed).trim().into())
 }
 
 fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {

@@ -4,6 +4,7 @@
 //! a control with a known cost checks the meter.
 
 mod builds;
+mod cpu_time;
 mod large_files;
 mod round_trips;
 mod traffic;
@@ -24,6 +25,14 @@ fn cost_follows_the_change() -> anyhow::Result<()> {
     large_files::measure(&mut table)?;
     round_trips::measure(&mut table)?;
     builds::measure(&mut table)?;
+    table.finish()
+}
+
+#[test]
+#[ignore = "is a benchmark: run `make bench-deploy`"]
+fn unchanged_deployment_takes_little_cpu_time() -> anyhow::Result<()> {
+    let mut table = Table::start();
+    cpu_time::measure(&mut table)?;
     table.finish()
 }
 

@@ -2,19 +2,21 @@
 
 use weft_api::client::Client;
 
-use super::{observer::Observer, source, user_mounts, views};
+use super::{
+    observer::Observer,
+    source::{self, WithSettings},
+    views,
+};
 use crate::{
-    deploy::facts::{data::UserMount, source::Review, views::Views},
+    deploy::facts::{source::Review, views::Views},
     place::placement::Placement,
-    read::{files::Files, program::Program, project::Project},
+    read::{files::Files, program::Program},
 };
 
 /// Loads the project with [`Compose`], or with a simulation's model of it.
 pub(crate) trait Loader {
     /// Reviews the project as it will run with the override for `placement`.
     async fn review(&mut self, placement: &Placement<'_>) -> anyhow::Result<Review>;
-
-    fn user_mounts(&self, project: &Project) -> anyhow::Result<Vec<UserMount>>;
 
     /// Loads the project as each host will see it. Call [`Self::review`] first.
     fn views(&self, observer: &Observer<'_>) -> anyhow::Result<Views>;
@@ -24,8 +26,8 @@ pub(super) struct Compose<'a> {
     pub(super) agent: &'a Client,
     pub(super) program: &'a Program,
     pub(super) files: &'a Files,
-    /// The program that also loads weft's settings, which the review decides.
-    pub(super) with_settings: Option<Program>,
+    /// The review decides weft's settings.
+    pub(super) with_settings: Option<WithSettings>,
 }
 
 impl Loader for Compose<'_> {
@@ -34,10 +36,6 @@ impl Loader for Compose<'_> {
             source::review(self.agent, self.program, self.files, placement).await?;
         self.with_settings = Some(with_settings);
         Ok(review)
-    }
-
-    fn user_mounts(&self, project: &Project) -> anyhow::Result<Vec<UserMount>> {
-        user_mounts::read(project, self.program)
     }
 
     fn views(&self, observer: &Observer<'_>) -> anyhow::Result<Views> {

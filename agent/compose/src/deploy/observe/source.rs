@@ -2,7 +2,6 @@
 
 use weft_api::client::Client;
 
-use super::workspace;
 use crate::{
     deploy::{
         facts::source::{Finding, Review, Source},
@@ -12,13 +11,20 @@ use crate::{
         drift::not_loaded,
         placement::{Earlier, Placement},
     },
-    read::{files::Files, host_state::HostState, program::Program},
+    read::{files::Files, host_state::HostState, program::Program, project::Project},
     review::{self, advice::Level},
     write::{self, settings},
 };
 
+/// The project with weft's settings, but without the selection of hosts.
+pub(super) struct WithSettings {
+    /// The program that loads it.
+    pub(super) program: Program,
+    pub(super) project: Project,
+}
+
 /// Finds the project's Compose files, and points `program` at the originals. Fails unless a plain
-/// Compose command would load the override, and see the same project on every host.
+/// Compose command would load the override.
 pub(super) fn find_files(program: &mut Program) -> anyhow::Result<Files> {
     let files = Files::for_writing(program, None)?;
     if files.missing_line().is_some() {
@@ -26,7 +32,6 @@ pub(super) fn find_files(program: &mut Program) -> anyhow::Result<Files> {
     }
 
     program.project_options.file.clone_from(&files.originals);
-    workspace::refuse_shell_variables(program)?;
     Ok(files)
 }
 
@@ -34,8 +39,8 @@ pub(super) async fn read(
     agent: &Client,
     program: &Program,
     files: &Files,
+    mut project: Project,
 ) -> anyhow::Result<Source> {
-    let mut project = program.project()?;
     let mut state = HostState::read_all(agent, program, &project).await?;
     state.complete(&mut project);
     state.read_hosts(agent, &project).await?;
@@ -51,13 +56,13 @@ pub(super) async fn read(
     })
 }
 
-/// Returns the review, and a program that loads the project with weft's settings.
+/// Returns the review, and the project with weft's settings.
 pub(super) async fn review(
     agent: &Client,
     program: &Program,
     files: &Files,
     placement: &Placement<'_>,
-) -> anyhow::Result<(Review, Program)> {
+) -> anyhow::Result<(Review, WithSettings)> {
     let mut rendered = write::render(agent, program, files, placement).await?;
     review::add_advice(&mut rendered.outcome, placement.layout.state);
 
@@ -73,5 +78,6 @@ pub(super) async fn review(
         tunnel_faults: rendered.tunnel_faults,
         findings,
     };
-    Ok((review, program.merging(&settings::text(&rendered.layout))))
+    let program = program.merging(&settings::text(&rendered.layout));
+    Ok((review, WithSettings { program, project: rendered.outcome.project }))
 }

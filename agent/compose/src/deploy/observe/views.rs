@@ -1,7 +1,8 @@
 //! Loads the project as each host will see it after the deployment.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    env,
     path::{Path, PathBuf},
 };
 
@@ -14,7 +15,7 @@ use weft_executor::{
 };
 use weft_model::CollectTree as _;
 
-use super::{inputs, mirror, observer::Observer};
+use super::{inputs, mirror, observer::Observer, source::WithSettings};
 use crate::{
     deploy::{
         facts::{
@@ -27,9 +28,15 @@ use crate::{
     read::{program::Program, project::Project},
 };
 
-/// `program` must load the user's files, followed by weft's settings.
-pub(super) fn read(program: &Program, observer: &Observer<'_>) -> anyhow::Result<Views> {
-    let local = load(program, observer.workspace(), Path::new("/"))?;
+pub(super) fn read(with_settings: &WithSettings, observer: &Observer<'_>) -> anyhow::Result<Views> {
+    let WithSettings { program, project } = with_settings;
+    let workspace = observer.workspace();
+
+    // A view has the directory's real path. The review's project can have a link to it instead.
+    let is_in_link =
+        env::var_os("PWD").is_some_and(|path| env::current_dir().ok() != Some(path.into()));
+    let loaded = (!is_in_link && workspace.aliases.is_empty()).then_some(project);
+    let local = load(program, workspace, Path::new("/"), loaded)?;
 
     let hosts = observer.fleet.others();
     let views = observer.connections.read_each(hosts, "the configuration", |host, _| {
@@ -81,7 +88,7 @@ impl OwnFiles<'_> {
             self.fetch(&self.edited_among(&inside)?)?;
             self.fetch(&outside)?;
             if self.texts.len() == known {
-                let view = load(program, workspace, root);
+                let view = load(program, workspace, root, None);
                 return view.map(Some).map_err(|error| self.refusal(&error, root));
             }
         }
@@ -155,20 +162,32 @@ impl OwnFiles<'_> {
     }
 }
 
-/// Loads the project from a mirror of the file system whose root directory is `root`.
-fn load(program: &Program, workspace: &Workspace, root: &Path) -> anyhow::Result<View> {
+/// Loads the project from a mirror of the file system whose root directory is `root`, unless it is
+/// already `loaded`.
+fn load(
+    program: &Program,
+    workspace: &Workspace,
+    root: &Path,
+    loaded: Option<&Project>,
+) -> anyhow::Result<View> {
     let program = program.in_mirror(root, &workspace.project)?;
     let unmirrored =
-        |project: Project| Project::from_document(project.document_in(root, Path::new("/")));
-    let project = unmirrored(program.project()?)?;
+        |project: &Project| Project::from_document(project.document_in(root, Path::new("/")));
+    let project = match loaded {
+        Some(project) => unmirrored(project)?,
+        None => unmirrored(&program.project()?)?,
+    };
+    let found = inputs::find(&program, workspace, root)?;
 
     // Older releases of Compose lack this option, and `inputs::find` stands in for it.
     let mut variable_files: Paths =
         workspace.env_files().map(|file| workspace.directory.join(file)).collect();
-    if let Ok(unresolved) = program.parse(&["--profile", "*", "config", "--no-env-resolution"]) {
-        variable_files.extend(env_files(&unmirrored(unresolved)?));
+    if found.names_files
+        && let Ok(unresolved) = program.parse(&["--profile", "*", "config", "--no-env-resolution"])
+    {
+        variable_files.extend(env_files(&unmirrored(&unresolved)?));
     }
-    let mut inputs = inputs::find(&program, workspace, root)?.inside;
+    let mut inputs = found.inside;
     for profile in project.services.values().filter_map(|service| service.seccomp_profile()) {
         inputs.extend(workspace.inside(&normalise(&workspace.directory.join(profile))));
     }
@@ -176,8 +195,9 @@ fn load(program: &Program, workspace: &Workspace, root: &Path) -> anyhow::Result
 
     let definitions = [&project.secrets, &project.configs].into_iter().filter_map(Value::as_object);
     let names = definitions.flatten().filter_map(|(_, entry)| entry["environment"].as_str());
+    let services: BTreeSet<String> = project.service_names().map(Into::into).collect_tree();
     Ok(View {
-        enabled: program.run(&["config", "--services"])?.lines().map(Into::into).collect_tree(),
+        enabled: &services - &program.disabled_services(&project)?,
         variables: program.variables(&names.into_iter().collect::<Vec<_>>())?,
         inputs,
         env_files: variable_files,

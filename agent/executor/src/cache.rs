@@ -6,21 +6,22 @@
 use std::{
     env,
     fs::{self, DirBuilder},
-    io::{self, Write as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
 use nix::unistd::geteuid;
-use tempfile::NamedTempFile;
+use weft_storage::write_atomic;
 
 pub fn read(project: &str, name: &str) -> Option<String> {
     fs::read_to_string(directory(project)?.join(name)).ok()
 }
 
 pub fn write(project: &str, name: &str, text: &str) {
-    if let Some(directory) = directory(project) {
-        let _ = replace(&directory, name, text);
+    if let Some(directory) = directory(project)
+        && DirBuilder::new().recursive(true).mode(0o700).create(&directory).is_ok()
+    {
+        let _ = write_atomic(&directory.join(name), text.as_bytes());
     }
 }
 
@@ -33,12 +34,4 @@ fn directory(project: &str) -> Option<PathBuf> {
     let configured = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let caches = configured.or_else(|| Some(env::home_dir()?.join(".cache")))?;
     caches.is_absolute().then(|| caches.join("weft").join(project))
-}
-
-fn replace(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let mut draft = NamedTempFile::new_in(directory)?;
-    draft.write_all(text.as_bytes())?;
-    draft.persist(directory.join(name))?;
-    Ok(())
 }

@@ -1,12 +1,12 @@
 //! Stores a project's records, so that a crash leaves either the old or the new version.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use anyhow::Context as _;
+use weft_storage::write_atomic;
 
 use super::{directories, entries::unreadable};
 
@@ -25,16 +25,7 @@ pub(super) fn read(directory: &Path, name: &str) -> anyhow::Result<Option<String
 
 pub(super) fn write(directory: &Path, name: &str, json: &str) -> anyhow::Result<()> {
     directories::create_private(directory)?;
-
-    let draft = directory.join("draft");
-    let written = File::create(&draft).and_then(|mut file| {
-        file.write_all(json.as_bytes())?;
-        file.sync_all()
-    });
-    written.with_context(|| format!("cannot write {}", draft.display()))?;
-
-    directories::rename(&draft, &directory.join(name))?;
-    directories::sync(directory)
+    Ok(write_atomic(&directory.join(name), json.as_bytes())?)
 }
 
 #[cfg(test)]

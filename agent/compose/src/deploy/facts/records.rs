@@ -537,6 +537,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn release_and_kept_builds_open_whole() {
+        let built = json!({
+            "settings": "1", "sources": "2", "fingerprint": "3", "assumed": false, "has_data": false,
+            "remote": true,
+        });
+
+        assert_opens::<KeptRecord>(
+            &json!({"builds": [{"tag": "a", "kept_tag": "b", "built": built}]}),
+        );
+        assert_opens::<ReleaseRecord>(&json!({
+            "commit": "0123", "edited": true, "services": ["web"], "user": "ada", "host": "h1", "time": 1,
+        }));
+    }
+
     fn assert_opens<T: DeserializeOwned + Serialize>(stored: &Value) {
         let record: T = serde_json::from_str(&stored.to_string()).unwrap();
         assert_eq!(&json!(record), stored);

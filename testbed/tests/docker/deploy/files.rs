@@ -21,10 +21,9 @@ fn declarations_decide_what_is_sent_and_what_moves() -> anyhow::Result<()> {
     site.deploy("")?.ok()?;
 
     let refusal = site.deploy("--place web=h2")?.refused(1, &["./app and ./data"])?;
-    let lines = &refusal[refusal.find("x-weft:").context("no declaration")?..];
-    site.sh(1, &format!("cat >>compose.yaml <<'END'\n{lines}\nEND"))?;
+    site.declare(&refusal)?;
     site.deploy("--place web=h2")?.ok()?;
-    assert_eq!(site.sh(1, "git status --short -uno")?, "M compose.yaml");
+    assert_eq!(site.sh(1, "git diff --name-only")?, "compose.yaml");
     site.sh(2, "test ! -e app/cache")?;
 
     // An uncommitted edit arrives, whatever the service has written.

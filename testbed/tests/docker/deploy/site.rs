@@ -195,6 +195,13 @@ impl Site {
             .map(drop)
     }
 
+    /// Adds the declarations that a refusal prints to the project.
+    pub(super) fn declare(&self, refusal: &str) -> anyhow::Result<()> {
+        let start = refusal.find("\nx-weft:").with_context(|| format!("no lines in {refusal}"))?;
+        self.sh(1, &format!("cat >>compose.yaml <<'END'\n{}\nEND", refusal[start..].trim_end()))
+            .map(drop)
+    }
+
     /// Copies h1's whole directory, against the guide's advice. Status 23 means that rsync has skipped a file.
     pub(super) fn rsync(&self, to: usize) -> anyhow::Result<()> {
         self.sh(1, &format!("rsync -a ./ {}/ || [ $? = 23 ]", self.directory(to).display()))

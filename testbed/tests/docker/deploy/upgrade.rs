@@ -20,6 +20,10 @@ fn project_passes_between_releases() -> anyhow::Result<()> {
     let containers = list_containers(&site)?;
     let files = list_files(&site)?;
 
+    // The previous release has taken the writable site.conf for a file by its name.
+    let refusal = site.deploy("")?.refused(1, &["can write ./site.conf"])?;
+    site.declare(&refusal)?;
+
     let first = deploy(&site, current, "")?;
     assert_eq!(list_containers(&site)?, containers, "{first}");
     assert_eq!(list_files(&site)?, files, "{first}");
@@ -59,7 +63,7 @@ fn start_shop(weft: &Path) -> anyhow::Result<Site> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!(
         "services:
-  web: {{build: web, command: sleep 1d, stop_signal: KILL, volumes: ['./site.conf:/site.conf:ro']}}
+  web: {{build: web, command: sleep 1d, stop_signal: KILL, volumes: ['./site.conf:/site.conf']}}
   db: {{{IDLE}, volumes: ['rows:/named', './data:/bound']}}
 volumes: {{rows: }}"
     ))?;
@@ -87,7 +91,7 @@ fn list_containers(site: &Site) -> anyhow::Result<[String; 2]> {
 /// Returns the names, modes, owners and checksums of the user's files on h2.
 fn list_files(site: &Site) -> anyhow::Result<String> {
     let describe = r"-printf '%p %m %U:%G\n' -type f -exec md5sum {} +";
-    site.sh(2, &format!("find . ! -name 'compose.override.*' {describe} | sort"))
+    site.sh(2, &format!("find . ! -name 'compose.*' {describe} | sort"))
 }
 
 fn expect_release(site: &Site, number: u32) -> anyhow::Result<()> {

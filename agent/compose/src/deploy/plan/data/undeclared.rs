@@ -3,7 +3,8 @@
 //! A writable path without a declaration is data. That is harmless for a database's directory, but
 //! the operator's edits to a mounted script would silently reach no other host. So a path needs a
 //! declaration if it may have the operator's files and another host uses it, or if each of several
-//! hosts would get its own copy.
+//! hosts would get its own copy. So does a single file that would take along a service which the
+//! operator has not named, as a start script that two databases share would.
 
 use std::path::Path;
 
@@ -70,13 +71,20 @@ impl Candidate<'_> {
             return false;
         }
 
+        let mut files = placement.layout.state.files.iter();
+        let is_file =
+            files.any(|file| fleet.workspace.inside(Path::new(file)).as_deref() == Some(path));
+
         let mut is_used_elsewhere = false;
         for (name, service) in placement.layout.project.services() {
             if placement.is_dormant(name) || !self.is_mounted_by(service) {
                 continue;
             }
             let hosts = &placement.record.services[name];
-            if hosts.len() > 1 && !is_replicated(&service.labels) {
+            let is_split = hosts.len() > 1 && !is_replicated(&service.labels);
+            let follows =
+                !placement.requests.contains_key(name) && !placement.lost(name).is_empty();
+            if is_split || (is_file && follows) {
                 return true;
             }
             let former_hosts = placement.before.get(name).into_iter().flatten();

@@ -69,6 +69,17 @@ fn path_that_was_sent_as_files_does_not_turn_into_data() {
 }
 
 #[test]
+fn shared_file_takes_no_unnamed_service_along() {
+    let mounts = json!({"volumes": {"+": bind("/var/lib/shop/start.sh", "/start.sh")}});
+    Recording::moved()
+        .service("db", mounts.clone())
+        .service("web", mounts)
+        .edit("/source/state/files", json!(["/var/lib/shop/start.sh"]))
+        .place("web=h2")
+        .refuses("a service can write ./start.sh,");
+}
+
+#[test]
 fn dormant_service_needs_no_declaration() {
     let tool = json!({"image": "tool", "profiles": ["tools"], "volumes": [bind(UPLOADS, "/data")]});
     Recording::unchanged()

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use weft_model::{CollectTree as _, Label, Network, PolicyAction, Selector, Service};
+use weft_model::{CollectTree as _, Label, Network, Policy, PolicyAction, Selector, Service};
 use weft_shell::{ShellCommand, command};
 
 use crate::{
-    apply::{Keys, of_policy, of_service},
+    apply::{Keys, OWNER_LABEL, of_policy, of_service},
     binding::{Container, Holder, Holders, Names, in_all_projects},
     cluster::Cluster,
     request::{CreateService, Description, PolicyFields, Vip},
@@ -30,7 +30,7 @@ pub struct Capture {
     /// The object, such as `service web`.
     pub object: String,
     pub name: Label,
-    /// The projects, such as `project shop`. The remedy keeps the object for the first.
+    /// The projects, such as `project shop`. Before a deployment, the present one is first.
     pub projects: Vec<String>,
     pub remedy: String,
 }
@@ -54,8 +54,8 @@ impl Cluster {
             policies: policies.map(|(name, policy)| (name.clone(), policy.into())).collect(),
         };
 
-        // Put the oldest container first, so that all hosts suggest the same project.
-        endpoints.sort_by_key(|endpoint| (endpoint.seq, endpoint.id));
+        // Sort the projects, so that all hosts print the same text.
+        endpoints.sort_by_cached_key(|endpoint| endpoint.project());
         let names = declarations.names(endpoints.into_iter().map(Container::from));
         declarations.captures(&names, None)
     }
@@ -81,16 +81,20 @@ impl Declarations {
     /// Returns the objects that are ambiguous among `names`. With `before`, returns only those that
     /// match in exactly one project there.
     fn captures(&self, names: &Names<'_>, before: Option<&Names<'_>>) -> Vec<Capture> {
+        // Before a deployment, the object serves the present project. Afterwards only the operator
+        // knows which one it was meant for, so offer each.
+        let offered = if before.is_some() { 1 } else { usize::MAX };
+
         let mut captures = Vec::new();
         for service in &self.services {
             let holders = names.of_service(&service.name);
             if holders.is_ambiguous()
                 && before.is_none_or(|before| before.of_service(&service.name).projects.len() == 1)
             {
-                let bound = holders.projects[0].form.as_ref().and_then(|form| form.record_name());
-                let commands = bound.map(|bound| self.replace_service(service, &bound));
                 let object = format!("service {}", service.name);
-                captures.push(Capture::new(object, &service.name, &holders, commands));
+                captures.push(Capture::new(object, &service.name, &holders, offered, |kept| {
+                    Some(self.service_remedy(service, &kept.form.as_ref()?.record_name()?))
+                }));
             }
         }
 
@@ -101,36 +105,58 @@ impl Declarations {
         for (name, policy) in &self.policies {
             if policy.action == PolicyAction::Allow
                 && let Some(selector) = [&policy.from, &policy.to].into_iter().find(is_captured)
+                && let Some(bare_name) = &selector.name
             {
-                captures.extend(self.policy_capture(name, policy, selector, names));
+                let object = format!("policy {name}");
+                let holders = names.of_selector(selector);
+                let mut capture = Capture::new(object, bare_name, &holders, offered, |kept| {
+                    kept.form.is_some().then(|| self.policy_remedy(name, policy, kept, names))
+                });
+
+                let everywhere = in_all_projects(bare_name);
+                capture.remedy +=
+                    &format!("; to allow every Compose project, select {everywhere} instead");
+                captures.push(capture);
             }
         }
         captures
     }
 
-    /// Describes the policy `name`, whose `selector` is ambiguous.
-    fn policy_capture(
+    /// Describes how to replace `service` with the service `bound`.
+    fn service_remedy(&self, service: &CreateService, bound: &Label) -> String {
+        match service.labels.get(OWNER_LABEL) {
+            Some(owner) => {
+                edit_file(owner, &[format!("{} with {}", service.name, bound.as_service())])
+            }
+            None => run_commands(&self.replace_service(service, bound)),
+        }
+    }
+
+    /// Describes how to limit the policy `name` to the project of `kept`.
+    fn policy_remedy(
         &self,
         name: &Label,
         policy: &PolicyFields,
-        selector: &Selector,
+        kept: &Holder<Selector>,
         names: &Names<'_>,
-    ) -> Option<Capture> {
-        let bare_name = selector.name.as_ref()?;
-        let holders = names.of_selector(selector);
-        let kept = &holders.projects[0];
-
+    ) -> String {
         let bound = PolicyFields {
             from: narrowed(&policy.from, kept, names),
             to: narrowed(&policy.to, kept, names),
             ..policy.clone()
         };
-        let commands = kept.form.is_some().then(|| self.replace_policy(name, &bound));
 
-        let mut capture = Capture::new(format!("policy {name}"), bare_name, &holders, commands);
-        let everywhere = in_all_projects(bare_name);
-        capture.remedy += &format!("; to allow every Compose project, select {everywhere} instead");
-        Some(capture)
+        // A learning policy has its expiry in place of an owner.
+        let Some(owner) = Policy::owner(name).filter(|_| policy.learn_until.is_none()) else {
+            return run_commands(&self.replace_policy(name, &bound));
+        };
+        let mut replacements = Vec::new();
+        for (old, new) in [(&policy.from, &bound.from), (&policy.to, &bound.to)] {
+            if old != new {
+                replacements.push(format!("{old} with {new}"));
+            }
+        }
+        edit_file(owner, &replacements)
     }
 
     /// Returns the commands that replace `service` with the service `bound`. The new one exists
@@ -170,36 +196,51 @@ impl Declarations {
 }
 
 impl Capture {
-    /// `commands` replace the object with one for the first holder, if that holder has a form of
-    /// the name.
+    /// Offers a remedy for each of the first `offered` holders. `keep_for` describes how to keep the
+    /// object for a holder, unless that holder has no form of the name.
     fn new<Form>(
         object: String,
         name: &Label,
         holders: &Holders<Form>,
-        commands: Option<Vec<ShellCommand>>,
+        offered: usize,
+        keep_for: impl Fn(&Holder<Form>) -> Option<String>,
     ) -> Self {
         let projects: Vec<_> = holders.projects.iter().map(describe).collect();
-        let kept = &projects[0];
-        let remedy = match commands {
-            Some(commands) => {
-                let commands: Vec<_> = commands.iter().map(ToString::to_string).collect();
-                format!("to keep it for {kept}, run `{}`", commands.join(" && "))
-            }
-            None => format!("to keep it for {kept}, rename {name} in {}", projects[1..].join(", ")),
-        };
-        Self { object, name: name.clone(), projects, remedy }
+
+        let mut remedies = Vec::new();
+        for (index, holder) in holders.projects.iter().enumerate().take(offered) {
+            let mut others = projects.clone();
+            let kept = others.remove(index);
+            let action = keep_for(holder)
+                .unwrap_or_else(|| format!("rename {name} in {}", others.join(", ")));
+            remedies.push(format!("to keep it for {kept}, {action}"));
+        }
+        Self { object, name: name.clone(), projects, remedy: remedies.join("; ") }
     }
 }
 
-/// Limits an ambiguous `selector` to the project of `kept`, or else to its own first project.
+fn run_commands(commands: &[ShellCommand]) -> String {
+    let commands: Vec<_> = commands.iter().map(ToString::to_string).collect();
+    format!("run `{}`", commands.join(" && "))
+}
+
+/// Describes an edit of the file that owns an object. A command's replacement would have no owner,
+/// and would therefore stay open when the file drops it.
+fn edit_file(owner: &str, replacements: &[String]) -> String {
+    format!(
+        "replace {} in the file with owner {owner}, and apply it with --prune",
+        replacements.join(" and ")
+    )
+}
+
+/// Limits an ambiguous `selector` to the project of `kept`, if it matches there.
 fn narrowed(selector: &Selector, kept: &Holder<Selector>, names: &Names<'_>) -> Selector {
     let holders = names.of_selector(selector);
     if !holders.is_ambiguous() {
         return selector.clone();
     }
     let same_project = holders.projects.iter().find(|holder| holder.project == kept.project);
-    let holder = same_project.unwrap_or(&holders.projects[0]);
-    holder.form.as_ref().unwrap_or(selector).clone()
+    same_project.and_then(|holder| holder.form.as_ref()).unwrap_or(selector).clone()
 }
 
 fn describe<Form>(holder: &Holder<Form>) -> String {
@@ -249,6 +290,24 @@ mod tests {
 
         assert!(remedies[0].ends_with("rename web in project blog"), "{remedies:?}");
         assert!(remedies[1].contains("--from web,weft.project= --to db &&"), "{remedies:?}");
+    }
+
+    #[test]
+    fn owned_objects_are_replaced_in_their_file() {
+        let labels = [(OWNER_LABEL.to_owned(), "site".to_owned())].into();
+        let service = CreateService::new(record("web"), "app".to_owned());
+        let declarations = Declarations {
+            network: record("app"),
+            services: vec![CreateService { labels, ..service }],
+            policies: vec![(record("allow-1-site"), allow("web", "*"))],
+        };
+
+        let captures = declarations.captures_of(&[container("web.blog")], &[container("web.shop")]);
+
+        let edit =
+            "replace web with web.shop in the file with owner site, and apply it with --prune";
+        assert_eq!(captures.len(), 2);
+        assert!(captures.iter().all(|capture| capture.remedy.contains(edit)), "{captures:?}");
     }
 
     #[test]

@@ -50,8 +50,10 @@ fn later_project_inherits_nothing_from_a_bare_name() -> anyhow::Result<()> {
     let findings = host.findings("name-ambiguous")?;
     ensure!(findings.len() == 2, "{findings:?}");
     for finding in findings {
-        let commands = finding["remedy"].as_str().and_then(|remedy| remedy.split('`').nth(1));
-        host.sh(commands.context("no commands")?)?;
+        let remedy = finding["remedy"].as_str().context("no remedy")?;
+        let (_, for_shop) =
+            remedy.split_once("for project shop").context("no offer for the shop")?;
+        host.sh(for_shop.split('`').nth(1).context("no commands")?)?;
     }
     ensure!(host.findings("name-ambiguous")?.is_empty());
     eventually(TIMEOUT, "only the shop reaches its database", || {

@@ -196,5 +196,9 @@ mod tests {
         let [Found { subject, remedy, .. }] = &findings[..] else { panic!("{findings:?}") };
         assert_eq!(subject, "service db in network app");
         assert!(remedy.contains("--vip none && weft service rm db --network app`"), "{remedy}");
+        for project in ["prod", "staging"] {
+            let offer = format!("for project {project}, run `weft service create db.{project} ");
+            assert!(remedy.contains(&offer), "{remedy}");
+        }
     }
 }

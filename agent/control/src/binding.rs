@@ -328,7 +328,7 @@ pub(crate) fn is_policy_form(stored: &Policy, given: &Policy) -> bool {
 }
 
 /// Returns whether `stored` is the selector `given`, or a bound form of it.
-fn is_selector_form(stored: &Selector, given: &Selector) -> bool {
+pub(crate) fn is_selector_form(stored: &Selector, given: &Selector) -> bool {
     if stored.name != given.name || bare_name(given).is_none() {
         return stored == given;
     }

@@ -3,15 +3,19 @@
 //!
 //! The file's own objects come first, because another file can have the same names for another
 //! project. An object that the file also declares under its bound name does not count as such.
+//! A bare name never takes its project from another named owner, and an edit never changes it.
 
 use std::{collections::BTreeSet, mem};
 
-use weft_model::{CollectTree as _, Label, Policy};
+use weft_model::{CollectTree as _, Label, Policy, PolicyAction};
 
-use super::{Current, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Problem, of_policy};
+use super::{
+    Current, DEFAULT_OWNER, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Problem, of_policy,
+};
 use crate::{
     binding::{
-        Container, Names, is_policy_form, is_service_form, may_bind, stored_policy, stored_service,
+        Container, Names, is_policy_form, is_selector_form, is_service_form, may_bind,
+        stored_policy, stored_service,
     },
     refusal::Refusal,
     request::PolicyFields,
@@ -50,7 +54,7 @@ fn bind_services(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> 
     for (place, service) in &mut entry.services {
         let given = &service.name;
         let own = own.iter().copied().filter(|name| *name == given || !declared.contains(*name));
-        match meant_service(given, own, &names) {
+        match meant_service(given, own, existing, owner, &names) {
             Ok(meant) if meant == *given => {}
             Ok(meant) if declared.insert(meant.clone()) => service.name = meant,
             Ok(meant) => {
@@ -70,15 +74,33 @@ fn bind_services(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> 
 fn meant_service<'a>(
     given: &Label,
     own: impl Iterator<Item = &'a Label>,
+    existing: &Existing,
+    owner: &str,
     names: &Names<'_>,
 ) -> Result<Label, Refusal> {
     if let Some(own) = stored_service(given, own)? {
         return Ok(own.clone());
     }
-    match stored_service(given, names.services.iter().copied())? {
-        Some(stored) => Ok(stored.clone()),
-        None => names.new_service(given),
+    let Some(stored) = stored_service(given, names.services.iter().copied())? else {
+        return names.new_service(given);
+    };
+
+    let service = existing.services.iter().find(|service| service.name == *stored);
+    if stored != given
+        && let Some(other) = service.and_then(|service| service.labels.get(OWNER_LABEL))
+        && is_other_named_owner(other, owner)
+    {
+        let message = format!(
+            "{given} would stand for service {} of owner {other}; write {given}.PROJECT",
+            stored.as_service()
+        );
+        return Err(Refusal::conflict("name", message));
     }
+    Ok(stored.clone())
+}
+
+fn is_other_named_owner(other: &str, owner: &str) -> bool {
+    other != owner && other != DEFAULT_OWNER
 }
 
 /// A stored policy of the file's owner.
@@ -96,17 +118,20 @@ fn bind_policies(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> 
     let stored: Vec<_> = existing.policies.iter().map(|(_, policy)| policy.to_policy()).collect();
 
     let mut own = Vec::new();
+    let mut foreign = Vec::new();
     for (name, policy) in &existing.policies {
         if Policy::owner(name) == Some(owner) {
             let keys = of_policy(policy);
             let is_declared = declared.contains(&keys);
             own.push(OwnPolicy { policy: policy.to_policy(), keys, is_declared });
+        } else if Policy::owner(name).is_some_and(|other| is_other_named_owner(other, owner)) {
+            foreign.push((name, of_policy(policy)));
         }
     }
 
     let mut problems = Vec::new();
     for (place, policy) in entry.policies.iter_mut().filter(|(_, policy)| may_bind(policy)) {
-        match meant_policy(policy, &own, &stored, &names) {
+        match meant_policy(policy, &own, &foreign, &stored, &names) {
             Ok(meant) => *policy = meant,
             Err(refusal) => problems.push(place.problem(refusal.field.unwrap_or("from"), &refusal)),
         }
@@ -124,21 +149,70 @@ fn bind_policies(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> 
     problems
 }
 
+/// `foreign` are the `stored` policies of other named owners.
 fn meant_policy(
     given: &PolicyFields,
     own: &[OwnPolicy],
+    foreign: &[(&Label, Keys)],
     stored: &[Policy],
     names: &Names<'_>,
 ) -> Result<PolicyFields, Refusal> {
     let keys = of_policy(given);
-    let own = own.iter().filter(|own| own.keys == keys || !own.is_declared);
-    if let Some(own) = stored_policy(given, own.map(|own| &own.policy))? {
+    let candidates = own.iter().filter(|own| own.keys == keys || !own.is_declared);
+    if let Some(own) = stored_policy(given, candidates.map(|own| &own.policy))? {
         return Ok(own);
     }
-    match stored_policy(given, stored)? {
-        Some(stored) => Ok(stored),
-        None => names.new_policy(given),
+    let meant = match stored_policy(given, stored)? {
+        Some(stored) => stored,
+        None => names.new_policy(given)?,
+    };
+
+    // Share another owner's bound policy only if the containers lead to the same project.
+    let meant_keys = of_policy(&meant);
+    if meant != *given
+        && let Some((name, _)) = foreign.iter().find(|(_, keys)| *keys == meant_keys)
+        && !names.new_policy(given).is_ok_and(|new| new == meant)
+    {
+        let message = format!(
+            "the bare names would stand for those of policy {name}, which has another owner; \
+             write each as NAME.PROJECT"
+        );
+        return Err(Refusal::conflict("from", message));
     }
+
+    check_project_is_kept(given, &meant, own)?;
+    Ok(meant)
+}
+
+/// Fails if a bare name in `given` has been bound in the file's stored allows, and `meant` has
+/// another form of it. That happens if the file is edited while the project is down.
+fn check_project_is_kept(
+    given: &PolicyFields,
+    meant: &PolicyFields,
+    own: &[OwnPolicy],
+) -> Result<(), Refusal> {
+    let allows =
+        own.iter().filter(|own| !own.is_declared && own.policy.action == PolicyAction::Allow);
+    for (field, given, meant) in [("from", &given.from, &meant.from), ("to", &given.to, &meant.to)]
+    {
+        let earlier: Vec<_> = allows
+            .clone()
+            .flat_map(|own| [Some(&own.policy.from), own.policy.to()])
+            .flatten()
+            .filter(|form| *form != given && is_selector_form(form, given))
+            .collect();
+
+        if let Some(form) = earlier.first()
+            && !earlier.contains(&meant)
+        {
+            let message = format!(
+                "{given} has stood for {form} in this file, but no container of that project has \
+                 the name now; write {form}, or name another project"
+            );
+            return Err(Refusal::conflict(field, message));
+        }
+    }
+    Ok(())
 }
 
 /// Moves each object behind its bare form, if the file has both, as an export can. The agent would
@@ -197,11 +271,38 @@ mod tests {
     #[test]
     fn stored_objects_are_not_rebound() {
         let file = (&["web"][..], &["web"][..]);
-        for stored in ["web", "web.shop"] {
-            for owner in ["default", "other"] {
-                let existing = existing(&["web.blog"], &[(stored, owner)]);
-                assert_eq!(bound(file, existing).unwrap(), [stored; 2]);
-            }
+        for (stored, owner) in [("web", "default"), ("web", "other"), ("web.shop", "default")] {
+            let existing = existing(&["web.blog"], &[(stored, owner)]);
+            assert_eq!(bound(file, existing).unwrap(), [stored; 2]);
+        }
+    }
+
+    #[test]
+    fn project_is_not_taken_from_another_owner() {
+        let beside_shop = |containers: &[&str]| existing(containers, &[("web.shop", "shop")]);
+        for containers in [&[][..], &["web.blog"], &["web.shop", "web.blog"]] {
+            let problems = bound((&["web"], &["web"]), beside_shop(containers)).unwrap_err();
+            assert_eq!(problems.len(), 2, "{containers:?}");
+        }
+
+        assert_eq!(bound((&[], &["web"]), beside_shop(&["web.shop"])).unwrap(), ["web.shop"]);
+        let named = &["web.blog"][..];
+        assert_eq!(bound((named, named), beside_shop(&[])).unwrap(), ["web.blog"; 2]);
+    }
+
+    #[test]
+    fn edited_allow_keeps_its_project_or_is_refused() {
+        let edited = |containers: &[&str], source: &str| {
+            let mut existing = existing(containers, &[]);
+            existing.policies.push((record("allow-0-default"), allow("web.shop", "db.shop")));
+            bound((&[], &[source]), existing)
+        };
+
+        assert_eq!(edited(&["web.shop"], "web").unwrap(), ["web.shop"]);
+        for containers in [&[][..], &["web.blog"]] {
+            let problems = edited(containers, "web").unwrap_err();
+            assert!(problems[0].message.contains("write web.shop"), "{problems:?}");
+            assert_eq!(edited(containers, "web.shop").unwrap(), ["web.shop"]);
         }
     }
 

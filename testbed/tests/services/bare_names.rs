@@ -71,7 +71,8 @@ fn later_project_inherits_nothing_from_a_bare_name() -> anyhow::Result<()> {
     ensure!(host.weft("export")?.ok()? == exported, "{exported}");
 
     host.weft("unpublish web 80")?.ok()?;
-    host.weft("service rm web")?.ok()?;
+    host.weft("service rm web")?.refused(1, &["to remove web.shop"])?;
+    host.weft("service rm web.shop")?.ok()?;
     host.weft("publish web 8080:80")?.refused(1, &["use web.blog or web.shop"])?;
     lab.finish();
     Ok(())

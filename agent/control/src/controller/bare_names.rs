@@ -1,33 +1,15 @@
-//! [Binds](crate::binding) the bare names in requests.
+//! [Binds](crate::binding) the bare names in service requests.
 
-use std::borrow::Cow;
-
-use weft_model::{Label, Network, Policy};
+use weft_model::{Label, Network};
 
 use super::Controller;
 use crate::{
-    binding::{Names, is_service_form, may_bind, stored_policy, stored_service},
+    binding::{Names, is_service_form, stored_service},
     refusal::Refusal,
-    request::{PolicyFields, ServiceKey, ServiceOrder},
+    request::{ServiceKey, ServiceOrder},
 };
 
 impl Controller {
-    /// Returns `request` with the selectors that it means beside the network's `known` policies.
-    pub(super) fn bind_policy<'r>(
-        &self,
-        network: &Network,
-        request: &'r PolicyFields,
-        known: &[(&Label, &Policy)],
-    ) -> Result<Cow<'r, PolicyFields>, Refusal> {
-        if !may_bind(request) {
-            return Ok(Cow::Borrowed(request));
-        }
-        match stored_policy(request, known.iter().map(|(_, policy)| *policy))? {
-            Some(stored) => Ok(Cow::Owned(stored)),
-            None => Names::of(&self.cache.cluster, network).new_policy(request).map(Cow::Owned),
-        }
-    }
-
     /// Returns `order` with the record name of the service that it means.
     pub(super) fn bind_order(
         &self,
@@ -36,9 +18,20 @@ impl Controller {
     ) -> Result<ServiceOrder, Refusal> {
         let mut order = order.clone();
         let may_create = matches!(order, ServiceOrder::Create(_) | ServiceOrder::Publish { .. });
+        let is_removal = matches!(order, ServiceOrder::Remove(_));
         let name = order.service_mut();
 
         if let Some(stored) = self.stored_service(network, name)? {
+            // A repeated removal of a bare service must not remove the one that has replaced it.
+            let key = ServiceKey { network: network.id, name: name.clone() };
+            if is_removal && stored != *name && self.record(&key).is_some() {
+                return Err(Refusal::missing(format!(
+                    "service {name} has already been removed from network {}; to remove {}, use \
+                     that name",
+                    network.name,
+                    stored.as_service()
+                )));
+            }
             *name = stored;
         } else if may_create {
             *name = Names::of(&self.cache.cluster, network).new_service(name)?;

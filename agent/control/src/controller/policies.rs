@@ -10,6 +10,7 @@ use weft_shell::command;
 
 use super::Controller;
 use crate::{
+    binding::{Names, may_bind, stored_policy},
     limits::{MAX_LEARNING_SECONDS, MAX_POLICIES},
     policies::{definition as policy_definition, effect::Judge},
     records::merge::{Edit, merge},
@@ -28,7 +29,7 @@ impl Controller {
     ) -> Result<Label, Refusal> {
         let network = self.policy_network(network)?;
         let known = self.known_policies(network.id);
-        let request = self.bind_policy(&network, request, &known)?;
+        let request = bind_policy(request, &known, &Names::of(&self.cache.cluster, &network))?;
         let (name, policy) = self.define_policy(&network, &request, owner)?;
         self.admit_policies(&network, &[(name.clone(), policy.clone())], Planned::default())?;
         self.store_policy(&network, name.clone(), policy);
@@ -46,9 +47,10 @@ impl Controller {
     ) -> Result<usize, Refusal> {
         let network = self.policy_network(network)?;
         let known = self.known_policies(network.id);
+        let names = Names::of(&self.cache.cluster, &network);
         let mut defined = Vec::new();
         for request in requests {
-            let bound = self.bind_policy(&network, request, &known);
+            let bound = bind_policy(request, &known, &names);
             match bound.and_then(|request| self.define_policy(&network, &request, Some(owner))) {
                 Ok(named) => defined.push(named),
                 Err(refusal) if defined.is_empty() => return Err(refusal),
@@ -254,6 +256,21 @@ impl Controller {
             edit.apply(name.clone(), before.as_deref(), self.config.host.me, self.now.unix);
         let policies = &mut self.store.state_mut().policies;
         policies.entry(network.id).or_default().insert(name, record);
+    }
+}
+
+/// Returns `request` with the selectors that it means beside the network's `known` policies.
+fn bind_policy<'r>(
+    request: &'r PolicyFields,
+    known: &[(&Label, &Policy)],
+    names: &Names<'_>,
+) -> Result<Cow<'r, PolicyFields>, Refusal> {
+    if !may_bind(request) {
+        return Ok(Cow::Borrowed(request));
+    }
+    match stored_policy(request, known.iter().map(|(_, policy)| *policy))? {
+        Some(stored) => Ok(Cow::Owned(stored)),
+        None => names.new_policy(request).map(Cow::Owned),
     }
 }
 

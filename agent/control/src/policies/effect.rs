@@ -39,6 +39,7 @@ pub struct Judge<'a> {
     /// The stored denies among those, which a new allow must not cancel.
     kept_denies: Vec<(&'a Label, Deny<'a>)>,
     routes: OnceCell<Routes<'a>>,
+    dns_index: OnceCell<dns_names::Index>,
 }
 
 impl<'a> Judge<'a> {
@@ -61,7 +62,16 @@ impl<'a> Judge<'a> {
             .filter(|rule| is_enforced_deny(rule.policy) && rule.policy.is_readable())
             .filter_map(|rule| Some((rule.name?, Deny::new(cluster, network, rule.policy))))
             .collect();
-        Self { cluster, network, planned, stored, resulting, kept_denies, routes: OnceCell::new() }
+        Self {
+            cluster,
+            network,
+            planned,
+            stored,
+            resulting,
+            kept_denies,
+            routes: OnceCell::new(),
+            dns_index: OnceCell::new(),
+        }
     }
 
     /// Checks one of the planned policies.
@@ -78,7 +88,7 @@ impl<'a> Judge<'a> {
         }
 
         let Self { cluster, network, planned, .. } = *self;
-        dns_names::check(cluster, network, policy, planned)?;
+        dns_names::check(cluster, network, policy, planned, &self.dns_index)?;
         self.check_overrides(policy)?;
 
         if policy.is_egress() && !network.internal {

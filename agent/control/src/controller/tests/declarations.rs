@@ -18,6 +18,22 @@ fn declare(hosts: &mut Hosts) -> (NetworkId, weft_model::Label) {
     }
 }
 
+#[test]
+fn repeated_removal_spares_the_bound_service() {
+    let mut hosts = Hosts::new(1);
+    hosts.create_network(1, json!({"name": "app"}));
+    let bound = crate::binding::tests::record("web.shop");
+    for name in ["web", bound.as_str()] {
+        hosts.ask(1, create_service("app", name, "auto")).unwrap();
+    }
+
+    hosts.ask(1, remove_service("web")).unwrap();
+    let refusal = hosts.ask(1, remove_service("web")).unwrap_err();
+
+    assert!(refusal.message.contains("to remove web.shop"), "{refusal}");
+    hosts.ask(1, remove_service(bound.as_str())).unwrap();
+}
+
 fn tombstones(hosts: &Hosts) -> usize {
     let count = |member: &Member| {
         let services = member.services.values().flat_map(BTreeMap::values);

@@ -1,9 +1,12 @@
 //! Refuses a deny that selects by a name which DNS resolves but no selector matches, such as an
 //! alias, `db.NETWORK` or `db-on-h2`.
 
-use std::collections::BTreeSet;
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use weft_model::{CollectTree as _, Label, Labels, Network, Policy, QualifiedName, Selector};
+use weft_model::{Label, Labels, Network, Policy, QualifiedName, Selector};
 
 use super::coverage::{changes_to, service_selector};
 use crate::{
@@ -15,11 +18,16 @@ use crate::{
 /// The label for which the second part of `NAME.PROJECT` stands.
 const PROJECT: &str = "com.docker.compose.project";
 
+/// The selectors of the containers that have each DNS name.
+pub(super) type Index = BTreeMap<String, BTreeSet<String>>;
+
+/// Checks `deny`. All denies of a batch share `index`, which is filled on first use.
 pub(super) fn check(
     cluster: &Cluster,
     network: &Network,
     deny: &Policy,
     planned: &Planned,
+    index: &OnceCell<Index>,
 ) -> Result<(), Refusal> {
     for (field, selector) in [("from", Some(&deny.from)), ("to", deny.to())] {
         let Some(name) = selector.and_then(name_part) else { continue };
@@ -36,16 +44,11 @@ pub(super) fn check(
             continue;
         }
 
-        let intended: BTreeSet<String> = cluster
-            .endpoints(network.id)
-            .filter(|placed| dns_names(cluster, network, *placed).contains(&text))
-            .map(|placed| service_selector(placed.endpoint).to_string())
-            .collect_tree();
-        if !intended.is_empty() {
+        if let Some(intended) = index.get_or_init(|| build_index(cluster, network)).get(&text) {
             let why = format!(
                 "the deny would have no effect, because {text} is a DNS name but not a selector; \
                  use {}, or a label of the intended containers",
-                Vec::from_iter(intended).join(" or ")
+                Vec::from_iter(intended.iter().map(String::as_str)).join(" or ")
             );
             return refuse(field, why);
         }
@@ -61,6 +64,17 @@ fn name_part(selector: &Selector) -> Option<Selector> {
         labels.insert(PROJECT.to_owned(), project.clone());
     }
     Some(Selector { name: Some(name), labels })
+}
+
+fn build_index(cluster: &Cluster, network: &Network) -> Index {
+    let mut index = Index::new();
+    for placed in cluster.endpoints(network.id) {
+        let selector = service_selector(placed.endpoint).to_string();
+        for name in dns_names(cluster, network, placed) {
+            index.entry(name).or_default().insert(selector.clone());
+        }
+    }
+    index
 }
 
 /// Returns the DNS names of an endpoint that can be mistaken for selectors.

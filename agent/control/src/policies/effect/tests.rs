@@ -123,6 +123,9 @@ fn dns_name_is_refused_with_its_selector() {
         add(&cluster, &format!("deny web {ahead_of_deployment}")).unwrap();
     }
 
+    let in_one_file = ["deny web later", "deny web postgres"];
+    apply(&cluster, &app(), Planned::default(), &in_one_file).unwrap_err();
+
     let mut declares_alias = Planned::default();
     declares_alias.on("app").services.insert("postgres".parse().unwrap());
     apply(&cluster, &app(), declares_alias, &["deny web postgres"]).unwrap();

@@ -9,7 +9,7 @@ pub use crate::{
     balancer::published_paths::{PublishedRange, published_ranges},
     host_port::places,
     policies::{
-        host_access::{closed_to_host, refusing_host},
+        host_access::{UNUSED_PORT, closed_to_host, refusing_host},
         projection::{
             ExposedHost, NameRules, SourcePlace, all_policies, decide_named, gives_egress,
             host_addresses, own_addresses, refusing_name,

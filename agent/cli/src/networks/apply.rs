@@ -406,8 +406,8 @@ impl Export {
         for existing in &current.0 {
             for name in manifest::overridden_denies(existing) {
                 output::warn(format_args!(
-                    "policy {name} of network {} has no effect, because it lies wholly within an \
-                     allow, so the file has it only as a comment",
+                    "policy {name} of network {} blocks no container, because it lies wholly within \
+                     an allow, so the file has it only as a comment, which keeps no host out",
                     existing.network.name
                 ));
             }

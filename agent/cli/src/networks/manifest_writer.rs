@@ -8,6 +8,7 @@ use weft_control::{
         Current, DEFAULT_OWNER, Existing, Keys, of_network, of_policy, of_service, of_settings,
     },
     policies::effect,
+    projection::{UNUSED_PORT, closed_to_host},
 };
 use weft_model::Label;
 use weft_terminal::escape;
@@ -43,6 +44,12 @@ pub(crate) fn write(current: &Current) -> String {
             let heading = format!("[[network.{name}.policy]]");
             if overridden.contains(&policy_name) {
                 commented_deny(&heading, &of_policy(policy), &mut text);
+                if closed_to_host(&policy.to_policy()).is_some() {
+                    let _ = writeln!(
+                        text,
+                        "# It does keep hosts out. To retain that, enable it with only the port {UNUSED_PORT}."
+                    );
+                }
             } else {
                 table(heading, &of_policy(policy), &mut text);
             }
@@ -67,7 +74,7 @@ fn commented_deny(heading: &str, keys: &Keys, text: &mut String) {
     let mut lines = String::new();
     table(heading, keys, &mut lines);
 
-    text.push_str("\n# This deny has no effect, because it lies wholly within an allow.\n");
+    text.push_str("\n# This deny blocks no container, because it lies wholly within an allow.\n");
     for line in lines.lines() {
         let _ = writeln!(text, "# {line}");
     }

@@ -4,7 +4,7 @@
 //! applies to it, and closes every container that the policy might select as its destination.
 
 use weft_desired::NetworkPolicy;
-use weft_model::{Endpoint, Label, Network, Policy, PolicyAction, Selector};
+use weft_model::{Endpoint, Label, Network, Policy, PolicyAction, PortRange, Selector};
 
 use super::projection::all_policies;
 use crate::{
@@ -62,3 +62,12 @@ pub fn closed_to_host(policy: &Policy) -> Option<&Selector> {
     let is_enforced_deny = policy.action == PolicyAction::Deny && !policy.audit;
     policy.to().filter(|_| is_enforced_deny && policy.from.is_any())
 }
+
+/// Returns whether `policy` serves only to close containers to their host, which no allow undoes.
+pub(crate) fn only_closes_host(policy: &Policy) -> bool {
+    closed_to_host(policy).is_some()
+        && UNUSED_PORT.parse::<PortRange>().is_ok_and(|port| policy.ports.merged() == [port])
+}
+
+/// The port of the obsolete discard protocol. Denying it affects no application.
+pub const UNUSED_PORT: &str = "9/udp";

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, io::Write as _};
 
 use serde::Serialize;
 use weft_api::types::{NetworkStatus, NodeStatus};
+use weft_control::projection::UNUSED_PORT;
 use weft_model::{Chain, Driver, EndpointId, Label, PortRange, Selector};
 use weft_shell::{ShellCommand, command};
 use weft_terminal::output::{self, Output};
@@ -215,5 +216,3 @@ fn port_list(ports: &[PortRange]) -> Option<String> {
 
 /// A selector for a label that no container has.
 const NO_CONTAINER: &str = "keep=multicast";
-/// The port of the obsolete discard protocol. Denying it affects no application.
-const UNUSED_PORT: &str = "9/udp";

@@ -12,6 +12,7 @@ use weft_model::{
 
 use crate::{
     cluster::Cluster,
+    policies::host_access::only_closes_host,
     request::{Planned, PlannedOnNetwork},
 };
 
@@ -88,6 +89,10 @@ impl<'a> Deny<'a> {
     /// Returns the allows among `rules` that together match all connections of the deny. The result
     /// is empty if the deny still blocks something.
     pub(super) fn overriding<'r>(&self, rules: &[Rule<'r>]) -> Vec<Rule<'r>> {
+        if only_closes_host(self.policy) {
+            return Vec::new();
+        }
+
         let allows: Vec<_> =
             rules.iter().copied().filter(|rule| self.has_ends_within(rule.policy)).collect();
         covering(self.policy, self.network, &allows)

@@ -24,6 +24,9 @@ fn deny_within_an_allow_is_refused_in_either_order() {
         ("allow web 192.0.2.0/25", "deny web 192.0.2.0/24", false),
         ("allow web 0.0.0.0/0", "deny web db", false),
         ("allow web *", "deny web 192.0.2.0/24", false),
+        // A deny of the unused port for all sources only keeps the host out.
+        ("allow * db", "deny * db 9/udp", false),
+        ("allow * db", "deny web db 9/udp", true),
         // The network has no IPv6.
         ("allow web 0.0.0.0/0", "deny web 0.0.0.0/0,::/0", true),
         // A name stands for the containers that have it.

@@ -79,10 +79,11 @@ fn dry_run(host: &Host, current: &Path, options: &str) -> anyhow::Result<String>
     host.sh(&format!("{weft} node upgrade --dry-run --ssh false {options} || true"))
 }
 
-/// Runs the commands in `output` that concern the networks of `site`.
+/// Runs the commands in `output` that concern the networks of `site`. Only `db` routes through the
+/// forwarder.
 fn run_commands(host: &Host, output: &str, site: &str) -> anyhow::Result<()> {
     for command in output.split('`').skip(1).step_by(2).filter(|command| command.contains(site)) {
-        host.sh(command)?;
+        host.sh(&command.replace("CLIENT", "db"))?;
     }
     Ok(())
 }

@@ -116,14 +116,19 @@ async fn inspect(node: &NodeStatus, agent: &Client) -> anyhow::Result<Vec<Endpoi
 fn of_upgrade(network: &Label, difference: &Difference) -> Impact {
     let allow = command!("weft policy allow {}", network);
     let (problem, keep) = match difference {
-        Difference::Routing { forwarder, sources } => (
-            format!(
+        Difference::Routing { forwarder, sources } => {
+            let problem = format!(
                 "policies will deny connections from {} through {forwarder}, as they do those to \
-                 its own ports; an allow opens both",
+                 its own ports",
                 output::list(sources)
-            ),
-            allow.option("to", forwarder),
-        ),
+            );
+            // Only the operator knows the clients, and an allow for all would expose the forwarder.
+            let allow = allow.option("from", "CLIENT").option("to", forwarder);
+            return Impact::new(network, false, problem).with_advice(format!(
+                "for each client that routes through it, first run `{allow}`; that also opens the \
+                 forwarder's own ports to the client, so limit it with --port"
+            ));
+        }
         Difference::ExposedHost { source, host, ports, .. } => (
             format!("the egress deny of {source} will also cover the exposed host {host}"),
             allow.option("from", source).option("to", host).option("port", port_list(ports)),
@@ -216,3 +221,19 @@ fn port_list(ports: &[PortRange]) -> Option<String> {
 
 /// A selector for a label that no container has.
 const NO_CONTAINER: &str = "keep=multicast";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forwarder_is_not_opened_to_everyone() {
+        let forwarder = "vpn".parse().unwrap();
+        let routing = Difference::Routing { forwarder, sources: ["db".to_owned()].into() };
+
+        let impact = of_upgrade(&"app".parse().unwrap(), &routing);
+
+        assert!(impact.commands.is_empty(), "{impact:?}");
+        assert!(impact.remedy.contains("--from CLIENT --to vpn`"), "{impact:?}");
+    }
+}

@@ -34,7 +34,7 @@ pub fn places(publication: &Publication) -> impl Iterator<Item = HostPort> + use
 }
 
 /// Returns whether two publications could match the same connection.
-pub(crate) fn clash(one: &Publication, other: &Publication) -> bool {
+pub fn clash(one: &Publication, other: &Publication) -> bool {
     // Test only the higher of the two first ports, because both ranges contain it if they overlap
     // at all.
     let port = one.port.max(other.port);

@@ -22,7 +22,7 @@ pub use crate::{
         published_paths::PublishedPath,
     },
     host_context::{HostContext, SealedPorts},
-    host_port::{host_ports, overlap},
+    host_port::{clash, host_ports, overlap},
     names::projection::{Kernel, NamesProjection},
     networks::projection::{MIN_UNDERLAY_MTU, gateway_ips, local_mtu, mtu, uplink_capacity},
     policies::projection::{ISOLATION, Ruling, Target, decide, refusing},

@@ -47,13 +47,18 @@ fn arriving(release: &Release<'_>, network: &NetworkStatus) -> Vec<Description> 
             continue;
         }
 
+        let attachments = service.networks.iter().filter(|(key, _)| is_on_network(key));
+        let aliases = attachments
+            .filter_map(|(_, attachment)| attachment.as_ref())
+            .flat_map(|attachment| &attachment.aliases);
+
         let mut labels = service.labels.clone();
         labels.insert(naming::PROJECT.to_owned(), project.name.clone());
         labels.insert(naming::SERVICE.to_owned(), name.clone());
         let generated_name = format!("{}-{name}-1", project.name);
         containers.push(Description {
             name: Label::standing_for(service.container_name.as_ref().unwrap_or(&generated_name)),
-            aliases: Vec::new(),
+            aliases: aliases.filter_map(|alias| alias.parse().ok()).collect(),
             service: naming::Service::of(&labels).name,
             labels,
         });

@@ -1,7 +1,10 @@
 //! Refuses the ports, addresses and names that a service cannot get on a host.
 
 use anyhow::{bail, ensure};
-use weft_control::limits::MAX_PORTS;
+use weft_api::types::{ServiceMode, ServiceStatus};
+use weft_control::{limits::MAX_PORTS, projection::clash, services::labels::ServiceLabels};
+use weft_host::container::naming;
+use weft_model::{Label, PortRange};
 
 use crate::{
     deploy::{
@@ -53,6 +56,7 @@ pub(crate) fn check(release: &Release<'_>, host: &Host) -> anyhow::Result<()> {
         }
 
         check_holders(release, host, name, &claims)?;
+        check_label_ports(release, project, name)?;
         check_addresses(host, name, &claims)?;
     }
     Ok(())
@@ -120,6 +124,66 @@ fn check_holders(
         }
     }
     Ok(())
+}
+
+/// Fails if another service has a port in the labels of `name`. The agent would refuse the new
+/// container only after Compose has removed the old one.
+fn check_label_ports(release: &Release<'_>, project: &Project, name: &str) -> anyhow::Result<()> {
+    let mut labels = project.services[name].labels.clone();
+    labels.insert(naming::PROJECT.to_owned(), project.name.clone());
+    labels.insert(naming::SERVICE.to_owned(), name.to_owned());
+    let Ok(Some(ServiceLabels { published, .. })) = ServiceLabels::parse(&labels) else {
+        return Ok(());
+    };
+
+    let own_name = naming::Service::of(&labels).name;
+    let (own, others): (Vec<_>, Vec<_>) = release
+        .facts
+        .traffic
+        .services
+        .iter()
+        .partition(|service| is_own(release, service, own_name.as_ref()));
+
+    // A label claims nothing if its service is declared, or if its network does not allow the port.
+    let joined = release.layout.weft_networks(name);
+    let mut allowed = Vec::new();
+    for status in &release.layout.state.networks {
+        let is_declared = own.iter().any(|service| {
+            service.network_id == status.network.id && service.mode != ServiceMode::Implied
+        });
+        if joined.contains(status.network.name.as_str()) && !is_declared {
+            allowed.extend_from_slice(&status.settings.label_ports);
+        }
+    }
+
+    for port in published.iter().filter(|port| PortRange::of(port).is_within(&allowed)) {
+        for holder in &others {
+            ensure!(
+                !holder.published.iter().any(|held| clash(&held.publication, port)),
+                "{name} cannot start, because service {} has the port {}/{} in its label \
+                 weft.publish; choose another port, or first deploy with the port in neither \
+                 service, adding --remove-orphans if you have renamed one",
+                holder.name.as_service(),
+                port.ports(),
+                port.protocol
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `service` is the one that this project's containers of `name` belong to.
+fn is_own(release: &Release<'_>, service: &ServiceStatus, name: Option<&Label>) -> bool {
+    let project = &release.layout.project.name;
+    let has_replica = release.facts.traffic.endpoints.iter().any(|endpoint| {
+        endpoint.service.as_ref() == name
+            && endpoint.labels.get(naming::PROJECT) == Some(project)
+            && service.backends.iter().any(|backend| backend.id == endpoint.id)
+    });
+    let declares_name = |name: &Label| {
+        service.name == *name || service.qualified_name == Some(format!("{name}.{project}"))
+    };
+    has_replica || (service.mode != ServiceMode::Implied && name.is_some_and(declares_name))
 }
 
 /// Fails if a port is newly bound to an address that the host lacks. It would answer nowhere.

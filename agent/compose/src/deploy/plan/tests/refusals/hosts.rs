@@ -141,6 +141,29 @@ fn port_of_several_replicas() {
 }
 
 #[test]
+fn label_port_of_another_service() {
+    let port = json!({
+        "protocol": "tcp", "port": 80, "target": 80, "in_force": "keep", "reason": "", "here": "open",
+    });
+    let allowed: weft_model::PortRange = "80-81".parse().unwrap();
+    let label = |port: &str| json!({"labels": {"weft.publish": port}});
+    let web_has_port = || {
+        Recording::edited()
+            .edit("/traffic/services/1", json!({"from_labels": true, "published": [port]}))
+    };
+    let allowing = || {
+        web_has_port().edit("/source/state/networks/0/settings", json!({"label_ports": [allowed]}))
+    };
+
+    let refusal = "cannot start, because service web has the port 80/tcp in its label weft.publish";
+    allowing().service("web", label("81")).service("db", label("80")).refuses(refusal);
+    allowing().new_service("site", label("80")).refuses(refusal);
+
+    allowing().service("web", label("80")).service("db", label("81")).plan().unwrap();
+    web_has_port().service("db", label("80")).plan().unwrap();
+}
+
+#[test]
 fn too_many_ports() {
     let with_ports = |count: u16| {
         let port = |number: u16| json!({"published": number.to_string(), "target": number});

@@ -30,6 +30,15 @@ fn bare_service_of_another_project() {
     );
 }
 
+#[test]
+fn bare_service_that_matches_an_alias() {
+    with_db_of_blog()
+        .edit("/source/state/networks/0/endpoints/0", json!({"service": "cache"}))
+        .edit("/traffic/services/0", json!({"name": "cache", "mode": "vip", "network_id": ID}))
+        .new_service("my_cache", json!({"networks": {"default": {"aliases": ["cache"]}}}))
+        .refuses("service cache on network shop_default matches cache in project blog");
+}
+
 /// The only `db` on the network belongs to the project `blog`.
 fn with_db_of_blog() -> Recording {
     let labels = json!({"com.docker.compose.project": "blog"});

@@ -131,7 +131,11 @@ fn closing(closed: &[ClosedPort]) -> Option<String> {
         let protocol = publication.protocol;
         format!("port {ports}/{protocol} of service {} in network {network}", service.as_service())
     });
-    Some(format!("close {}, which container labels publish", output::list(ports)))
+    Some(format!(
+        "close {}, which container labels publish (while another service has such a port, those \
+         containers cannot start again until you change their label)",
+        output::list(ports)
+    ))
 }
 
 pub fn is_interactive() -> bool {
@@ -154,6 +158,20 @@ fn confirm(question: &str, mut input: impl BufRead, mut prompt: impl Write) -> i
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn closing_a_port_mentions_the_next_start() {
+        let publication = weft_control::services::labels::ServiceLabels::parse(
+            &[("weft.publish".to_owned(), "80".to_owned())].into(),
+        );
+        let closed = ClosedPort {
+            network: "app".parse().unwrap(),
+            service: "site".parse().unwrap(),
+            publication: publication.unwrap().unwrap().published[0],
+        };
+
+        assert!(closing(&[closed]).unwrap().contains("cannot start again"));
+    }
 
     #[test]
     fn only_yes_confirms() {

@@ -145,13 +145,14 @@ fn check_label_ports(release: &Release<'_>, project: &Project, name: &str) -> an
         .partition(|service| is_own(release, service, own_name.as_ref()));
 
     // A label claims nothing if its service is declared, or if its network does not allow the port.
-    let joined = release.layout.weft_networks(name);
+    let networks = project.networks_of(&project.services[name]);
+    let joined: Vec<_> = networks.map(|network| network.cluster_name()).collect();
     let mut allowed = Vec::new();
     for status in &release.layout.state.networks {
         let is_declared = own.iter().any(|service| {
             service.network_id == status.network.id && service.mode != ServiceMode::Implied
         });
-        if joined.contains(status.network.name.as_str()) && !is_declared {
+        if joined.contains(&status.network.name.as_str()) && !is_declared {
             allowed.extend_from_slice(&status.settings.label_ports);
         }
     }

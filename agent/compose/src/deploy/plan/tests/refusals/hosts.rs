@@ -143,7 +143,7 @@ fn port_of_several_replicas() {
 #[test]
 fn label_port_of_another_service() {
     let port = json!({
-        "protocol": "tcp", "port": 80, "target": 80, "in_force": "keep", "reason": "", "here": "open",
+        "protocol": "tcp", "port": 80, "target": 80, "in_force": "preserve", "reason": "", "here": "open",
     });
     let allowed: weft_model::PortRange = "80-81".parse().unwrap();
     let label = |port: &str| json!({"labels": {"weft.publish": port}});

@@ -118,7 +118,10 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
                 "to move the port, drain the containers of the old network, then remove them"
                     .to_owned()
             } else {
-                holder.remedy(OTHER_PORT)
+                format!(
+                    "{}; until then, its containers cannot start again",
+                    holder.remedy(OTHER_PORT)
+                )
             };
             return found(FindingId::LabelConflict, &subject, holder.has(&subject), remedy);
         }

@@ -35,7 +35,7 @@ fn bare_service_that_matches_an_alias() {
     with_db_of_blog()
         .edit("/source/state/networks/0/endpoints/0", json!({"service": "cache"}))
         .edit("/traffic/services/0", json!({"name": "cache", "mode": "vip", "network_id": ID}))
-        .new_service("my_cache", json!({"networks": {"default": {"aliases": ["cache"]}}}))
+        .new_service("my.cache", json!({"networks": {"default": {"aliases": ["cache"]}}}))
         .refuses("service cache on network shop_default matches cache in project blog");
 }
 

@@ -44,13 +44,9 @@ fn upload_leaves_the_uplinks_queue_short(host: &Host, pair: Pair) -> anyhow::Res
     let [from, to] = [pair.one, pair.two].map(Place::Container);
 
     let mut queued = thread::scope(|scope| {
-        let upload = scope.spawn(|| Load::Tcp { flows: 4 }.run(&from, &to, address, 4, 0.0));
-        let mut queued = Vec::new();
-        while !upload.is_finished() {
-            queued.push(queued_bytes(host)?);
-            pace(Duration::from_millis(100));
-        }
-        upload.join().expect("the upload does not panic").map(|_| queued)
+        let samples = scope.spawn(|| sample_queue(host, 50));
+        Load::Tcp { flows: 4 }.run(&from, &to, address, 4, 0.0)?;
+        samples.join().expect("sampling does not panic")
     })?;
 
     // Leave out the samples from before and after the upload.
@@ -61,6 +57,15 @@ fn upload_leaves_the_uplinks_queue_short(host: &Host, pair: Pair) -> anyhow::Res
     let quiet = quiet.stop()?;
     ensure!(quiet.lost() * 50 <= quiet.sent, "{quiet:?}");
     Ok(())
+}
+
+/// Reads the length in bytes of the uplink's queue `count` times, a tenth of a second apart.
+fn sample_queue(host: &Host, count: usize) -> anyhow::Result<Vec<u64>> {
+    let sample = |_| {
+        pace(Duration::from_millis(100));
+        queued_bytes(host)
+    };
+    (0..count).map(sample).collect()
 }
 
 fn queued_bytes(host: &Host) -> anyhow::Result<u64> {

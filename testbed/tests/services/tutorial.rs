@@ -47,7 +47,7 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.sh(1, "ssh-keygen -R h3")?;
     follow(&site, add)?;
     follow(&site, place)?;
-    monitor_again(&site, 1)?;
+    monitor_again(&site)?;
     follow(&site, check)?;
     is_working(&site, [1, 2, 3])?;
 
@@ -55,7 +55,7 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.sh(2, "docker rm -f $(docker ps -aq); docker network rm monitornet newsnet")?;
     site.sh(2, "weft status --wait 30s")?;
     follow(&site, place)?;
-    monitor_again(&site, 1)?;
+    monitor_again(&site)?;
     is_working(&site, [1, 2, 3])?;
 
     fs::write(site.given.join("cluster.backup"), site.sh(1, "cat cluster.backup")? + "\n")?;
@@ -74,7 +74,6 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.sh(4, "base64 -d news.backup | tar -x")?;
     follow(&site, start)?;
     follow(&site, &block_with(MONITORING, "scp -r")?)?;
-    monitor_again(&site, 4)?;
     is_working(&site, [4, 2, 3])?;
     denies_other_connections(&site)?;
     for index in [4, 2, 3] {
@@ -218,11 +217,9 @@ pub(super) fn is_working(site: &Tutorial, hosts: [u8; 3]) -> anyhow::Result<()> 
     scrapes(site, hosts)
 }
 
-/// Deploys the monitoring project after a host was replaced, with host `first` in the role of h1.
-fn monitor_again(site: &Tutorial, first: u8) -> anyhow::Result<()> {
-    let mut block = block_with(MONITORING, "--place grafana=")?;
-    block.text = block.text.replace("h1", &format!("h{first}"));
-    follow(site, &block)
+/// Deploys the monitoring project after a host was replaced.
+fn monitor_again(site: &Tutorial) -> anyhow::Result<()> {
+    follow(site, &block_with(MONITORING, "--place grafana=")?)
 }
 
 /// Returns the first block of the page `name` that contains `text`.

@@ -74,6 +74,7 @@ async fn take_steps(
     execution: &Execution<'_>,
 ) -> anyhow::Result<()> {
     drain::undo_all(execution.agent, session).await;
+    preparation::hide_placeholders(&deployment.release)?;
     records::begin(deployment, session)?;
     let staging = preparation::prepare(deployment, session, execution.consent)?;
 
@@ -93,7 +94,7 @@ async fn take_steps(
 
     // Untag only after a success, so that a series of broken releases cannot displace the last good one.
     session.on_each(|host| {
-        images::kept::untag_surplus(deployment.release.facts, host)
+        images::kept::untag_surplus(&deployment.release, host)
             .with_context(|| failed(&host.name, "removing old builds"))
     })?;
     if session.fleet.unreachable.is_empty() {

@@ -37,8 +37,20 @@ use crate::{
         },
         progress::failed,
     },
-    read::project::Project,
+    read::{git::Git, project::Project},
 };
+
+/// Makes Git ignore the placeholders in this host's checkout. If one were committed, Git would
+/// later restore it by deleting the data in its place.
+pub(super) fn hide_placeholders(release: &Release<'_>) -> anyhow::Result<()> {
+    let Facts { fleet, files, .. } = release.facts;
+    let paths = release.data.placeholders(fleet.here);
+    if paths.is_empty() || files.directory.tracked.is_none() {
+        return Ok(());
+    }
+    let Some(git) = Git::open(&fleet.workspace.directory)? else { return Ok(()) };
+    paths.iter().try_for_each(|path| git.exclude(path))
+}
 
 /// Returns the parts of the release that the hosts get during the rollout. Unless the release is
 /// staged, they have everything by then.

@@ -92,3 +92,12 @@ pub(crate) struct MountedPaths {
     /// The single files that are data although Git tracks them.
     pub(crate) tracked_data: Paths,
 }
+
+impl Directory {
+    /// Adds the targets of the links among `paths`, because a link within the project stands for both.
+    pub(crate) fn with_targets(&self, mut paths: Paths) -> Paths {
+        let targets = paths.iter().filter_map(|path| self.link_targets.get(path));
+        paths.extend(targets.collect::<Vec<_>>());
+        paths
+    }
+}

@@ -46,7 +46,8 @@ pub(super) fn read(
     reader.read_named_paths();
     if let Some(git) = observer.git {
         reader.directory.tracked = Some(git.files_in(Path::new(".")).collect());
-        reader.directory.omitted = omitted(git, &data.declared_files)?;
+        let declared = reader.directory.with_targets(data.declared_files.clone());
+        reader.directory.omitted = omitted(git, &declared)?;
     }
     if fleet.hosts.len() + fleet.unreachable.len() == 1 {
         return Ok(FileFacts { directory: reader.directory, ..FileFacts::default() });
@@ -75,7 +76,7 @@ pub(super) fn read(
 
             let request = ListFiles {
                 directory: host.directory.clone(),
-                paths: selection::vacated_on(host, facts, placement, data),
+                paths: selection::vacated_on(host, facts, placement, data, &directory),
                 skipped: data.paths.clone(),
             };
             if !request.paths.is_empty() {

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use weft_model::NodeId;
+
 use super::{
     backends::Backends,
     health::{Past, State, keeps_restarting},
@@ -18,6 +20,8 @@ pub(crate) struct Baseline {
     /// Those of them that still run, or whose containers have been replaced. Any other has ended by
     /// itself, as a job does, or may be a job that Docker retries.
     servers: BTreeSet<String>,
+    /// The services whose containers on a host had all exited with 0, without being replacements.
+    ended: BTreeSet<(NodeId, String)>,
     /// The IDs of the running containers.
     running_containers: BTreeSet<String>,
     /// The IDs of the containers that have failed.
@@ -29,6 +33,15 @@ impl Baseline {
         let mut baseline = Self { running: Self::running_services(fleet), ..Self::default() };
         for host in fleet.hosts.values() {
             baseline.servers.extend(&host.deployment.replaced & &baseline.running);
+            let unfinished = host.services_where(|container| {
+                container.is_running() || container.state.exit_code != 0
+            });
+            for service in &host.services_where(Container::has_run) - &unfinished {
+                if !host.deployment.replaced.contains(&service) {
+                    baseline.ended.insert((host.id, service));
+                }
+            }
+
             for container in host.own_containers().filter(|container| container.is_running()) {
                 baseline.running_containers.insert(container.id.clone());
                 if !keeps_restarting(container) {
@@ -58,9 +71,10 @@ impl Baseline {
     pub(crate) fn past(&self, host: &Host, container: &Container) -> Past {
         let service = container.service();
         let is_replaced = host.deployment.replaced.contains(service);
+        let had_ended = self.ended.contains(&(host.id, service.into()));
         if !self.servers.contains(service) {
             Past::NoneRan
-        } else if self.running_containers.contains(&container.id) && !is_replaced {
+        } else if had_ended || (self.running_containers.contains(&container.id) && !is_replaced) {
             Past::Untouched
         } else {
             Past::Successor

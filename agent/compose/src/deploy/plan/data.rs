@@ -16,7 +16,10 @@ pub(crate) mod planner;
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
-use weft_executor::paths::{Paths, dotted};
+use weft_executor::{
+    paths::{Paths, dotted},
+    protocol::data::Content,
+};
 use weft_model::{CollectTree as _, NodeId};
 
 use self::{classes::Classes, inventory::is_storage, planner::Action, survey::Surveyed};
@@ -70,7 +73,7 @@ impl DataPlan {
             fleet.hosts.values().try_for_each(|host| guards::check_other_users(surveyed, host))?;
         }
 
-        let former_items = former_data(placement, &items, fleet);
+        let former_items = former_data(placement, &classes, &items, fleet);
         departed::refuse(&former_items, fleet)?;
 
         Ok(Self {
@@ -106,6 +109,21 @@ impl DataPlan {
             .filter(move |surveyed| surveyed.plan.has(host, |planned| planned == action))
     }
 
+    /// Returns the paths in the project's directory on `host` that have a placeholder, or may get one.
+    pub(crate) fn placeholders(&self, host: NodeId) -> Paths {
+        let mut paths = Paths::default();
+        for Surveyed { item, usage, situation, plan, .. } in &self.items {
+            let Item::ProjectPath(path) = item else { continue };
+            let observation = &situation.hosts[&host];
+            let is_blocked = observation.content == Content::Placeholder
+                || plan.has(host, |action| matches!(action, Action::Block | Action::Retire));
+            if is_blocked && observation.can_block && !usage.after.contains(&host) {
+                paths.insert(dotted(path));
+            }
+        }
+        paths
+    }
+
     /// Returns whether any service must stop for its data.
     pub(crate) fn needs_fence(&self) -> bool {
         self.items.iter().any(|surveyed| surveyed.plan.needs_fence())
@@ -120,8 +138,13 @@ impl Transfer {
 }
 
 /// Returns the paths that a host has recorded as data, and that a service now mounts as one of the
-/// project's files.
-fn former_data(placement: &Placement<'_>, items: &[Surveyed], fleet: &Fleet) -> Vec<Item> {
+/// project's files, or that a directory of declared files now includes.
+fn former_data(
+    placement: &Placement<'_>,
+    classes: &Classes,
+    items: &[Surveyed],
+    fleet: &Fleet,
+) -> Vec<Item> {
     let active =
         placement.layout.project.services().filter(|(name, _)| !placement.is_dormant(name));
     let mounts = active.flat_map(|(_, service)| &service.volumes);
@@ -134,8 +157,11 @@ fn former_data(placement: &Placement<'_>, items: &[Surveyed], fleet: &Fleet) -> 
     let recorded: BTreeSet<&Item> =
         fleet.hosts.values().flat_map(|host| host.copies.keys()).collect_tree();
     let is_former = |item: &&Item| {
-        let is_mounted = matches!(item, Item::ProjectPath(path) if mounted.contains(&dotted(path)));
-        is_mounted && !items.iter().any(|surveyed| surveyed.item.contains(item))
+        let Item::ProjectPath(path) = item else { return false };
+        let path = dotted(path);
+        let is_declared = classes.files.covers(&path) && !classes.data.overlaps(&path);
+        (mounted.contains(&path) || is_declared)
+            && !items.iter().any(|surveyed| surveyed.item.contains(item))
     };
     recorded.into_iter().filter(is_former).cloned().collect()
 }

@@ -113,7 +113,8 @@ impl<'a> Deployment<'a> {
             ensure!(
                 update.conflicts.is_empty(),
                 "{} would miss your changes to {}, because it has its own edited version; make the same \
-                 changes in {} there, or remove that version to get this host's",
+                 changes in {} there, or remove that version to get this host's. If it has the changes \
+                 already, any edit of it, such as a comment, confirms that",
                 host.name,
                 update.conflicts.describe(),
                 host.directory

@@ -85,6 +85,7 @@ pub(crate) fn find(release: &Release<'_>, units: &[Unit]) -> anyhow::Result<Vec<
         hazards.extend(mounts::data_without_heir(release, host)?);
         hazards.extend(mounts::missing_paths(release, host, fleet, user_paths)?);
         hazards.extend(files::left_behind(release, host));
+        hazards.extend(files::former_data(release, host));
         hazards.extend(connections::cut_neighbours(release.placement, host));
         hazards.extend(bridges::bypassed_rules(release, host)?);
         hazards.extend(bridges::refused_ipv6(release, host));

@@ -46,7 +46,8 @@ pub(crate) enum Past {
     /// No container of its service kept running. It may be a job with a port or a check, such as a
     /// certificate's renewal.
     NoneRan,
-    /// It was running, and no deployment has touched it. It may be a long job that ends by itself.
+    /// It was running, and no deployment has touched it, or its service had ended on this host while
+    /// it ran on another. It may be a long job that ends by itself.
     Untouched,
     /// It takes the place of a running container, or joins one.
     Successor,

@@ -9,11 +9,8 @@ use weft_model::CollectTree as _;
 
 use crate::deploy::{
     apply::session::LiveHost,
-    facts::{
-        Facts,
-        records::{Built, KeptBuild},
-    },
-    plan::images::kept,
+    facts::records::{Built, KeptBuild},
+    plan::{images::kept, release::Release},
 };
 
 /// Keeps the present image of `tag`, which is about to move to the `incoming` one.
@@ -36,13 +33,18 @@ pub(super) fn keep(host: &mut LiveHost<'_>, tag: &str, incoming: &Built) -> anyh
     host.call(request)
 }
 
-/// Untags the oldest builds, and those of removed services. One that a container still needs waits
+/// Untags the oldest builds, and those of services that are removed or have left the host. One that a container still needs waits
 /// for a later deployment.
-pub(crate) fn untag_surplus(facts: &Facts, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
-    let project = &facts.views.of(host.id).project;
-    let services = project.services_where(|_, service| service.build.is_some()).into_iter();
-    let tags: BTreeSet<_> =
-        services.map(|name| canonical_tag(&project.image_of(name))).collect_tree();
+pub(crate) fn untag_surplus(release: &Release<'_>, host: &mut LiveHost<'_>) -> anyhow::Result<()> {
+    let project = &release.facts.views.of(host.id).project;
+    let tags_of = |services: Vec<&str>| -> BTreeSet<_> {
+        services.iter().map(|name| canonical_tag(&project.image_of(name))).collect_tree()
+    };
+    let is_here = host.id == release.facts.fleet.here;
+    let used =
+        project.services_where(|name, _| is_here || release.placement.record.places(name, host.id));
+    let built = project.services_where(|_, service| service.build.is_some());
+    let tags = &tags_of(built) & &tags_of(used);
 
     let mut record = host.kept.clone();
     for build in kept::surplus(&host.kept, &host.images, &tags) {

@@ -8,7 +8,7 @@
 //!
 //! The project's directory and its parents are never data.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use weft_executor::paths::{Paths, dotted};
@@ -27,10 +27,13 @@ pub(crate) struct Classes {
     /// The paths with data, also by the names that their symbolic links give them.
     pub(crate) data: Paths,
     pub(crate) declared_data: Paths,
-    /// The declared data that services reach only through a mount of a directory above it.
+    /// The declared data that services reach only through a mount of a directory above it. The
+    /// mounts of dormant services do not count.
     pub(crate) inner_data: Paths,
     /// The mounted paths that are data only because they lack a declaration.
     pub(crate) undeclared: Paths,
+    /// The writable paths without a declaration that Compose reads.
+    pub(crate) writable_inputs: Paths,
 }
 
 impl Classes {
@@ -41,13 +44,20 @@ impl Classes {
         let mut classes = Self {
             files: inside(&declarations.files, workspace)?,
             data: declared_data.clone(),
-            inner_data: declared_data.clone(),
             declared_data,
-            undeclared: Paths::default(),
+            ..Self::default()
         };
 
         let mut inputs = workspace.inputs.clone();
         inputs.extend(workspace.compose_inputs().map(dotted));
+        if let Some(input) = inputs.iter().find(|input| classes.declared_data.covers(input)) {
+            bail!(
+                "every host needs {}, which Compose reads, but x-weft declares it as data; move that \
+                 file out of the data, or list the mount under files instead",
+                input.display()
+            );
+        }
+
         let mut writable = Paths::default();
         for source in layout.project.writable_paths() {
             if workspace.is_enclosed_by(Path::new(source)) {
@@ -58,16 +68,25 @@ impl Classes {
             let path = workspace.inside(Path::new(source));
             writable.extend(path.clone());
             match path {
-                Some(path) if classes.files.contains(&path) || inputs.contains(&path) => continue,
-                Some(path) if classes.declared_data.covers(&path) => {
-                    classes.inner_data.remove(&path)
+                Some(path) if classes.files.contains(&path) => continue,
+                Some(path) if inputs.contains(&path) => {
+                    classes.writable_inputs.insert(path);
+                    continue;
                 }
-                Some(path) => drop(classes.undeclared.insert(path)),
-                None => {}
+                Some(path) if !classes.declared_data.covers(&path) => {
+                    classes.undeclared.insert(path);
+                }
+                Some(_) | None => {}
             }
             let names = layout.state.names_of(source);
             classes.data.extend(names.filter_map(|name| workspace.inside(name)));
         }
+
+        let direct = written_by_active(layout, workspace);
+        let is_inner = |path: &&PathBuf| {
+            !direct.contains(path) && path.parent().is_some_and(|parent| writable.covers(parent))
+        };
+        classes.inner_data = classes.declared_data.iter().filter(is_inner).collect();
 
         classes.check_files(layout, workspace)?;
         if let Some(path) = classes.declared_data.iter().find(|path| !writable.covers(path)) {
@@ -104,6 +123,15 @@ impl Classes {
         }
         Ok(())
     }
+}
+
+/// Returns the paths in the project that a service mounts without `:ro`, unless it is dormant.
+fn written_by_active(layout: &Layout<'_>, workspace: &Workspace) -> Paths {
+    let project = layout.project;
+    let dormant = layout.state.dormant(project);
+    let active = project.services().filter(|(name, _)| !dormant.contains(name));
+    let mounts = active.flat_map(|(_, service)| service.writable_mounts());
+    mounts.filter_map(|mount| workspace.inside(mounted_path(project, mount)?)).collect()
 }
 
 /// Returns the declared `paths` in the form `./PATH`.

@@ -41,8 +41,8 @@ pub(crate) struct Use {
     /// Whether the item belongs to the project, unlike an external volume or a path outside the
     /// project's directory.
     pub(crate) is_own: bool,
-    /// Whether the item is a volume, or a path that appears to hold data rather than logs or a
-    /// cache.
+    /// Whether the item is a volume, declared data, or a path that appears to hold data rather than
+    /// logs or a cache.
     pub(crate) is_essential: bool,
     /// Whether the services mount only a directory above the item.
     pub(crate) is_inner: bool,
@@ -118,7 +118,9 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet) -> anyhow::Result<BTreeMap
         usage.add(placement, service);
         usage.is_own = !is_external && !matches!(item, Item::OutsidePath(_));
         usage.is_inner = matches!(outermost, Item::ProjectPath(path) if classes.inner_data.contains(&dotted(path)));
-        usage.is_essential |= mount.is_volume() || holds_data(mount) || usage.is_inner;
+        let is_declared =
+            matches!(item, Item::ProjectPath(path) if classes.declared_data.covers(&dotted(path)));
+        usage.is_essential |= mount.is_volume() || holds_data(mount) || is_declared;
         if let Some(volume) = volume {
             usage.aliases.insert(volume.name.clone());
         }

@@ -29,14 +29,27 @@ pub(super) fn refuse(
     let mut files = classes.files.clone();
     let mut data = classes.declared_data.clone();
     let mut unclear = Paths::default();
+    let mut doubtful = Paths::default();
 
+    for path in &classes.writable_inputs {
+        if (Candidate { placement, fleet, tracked, path }).takes_service_along() {
+            unclear.insert(path);
+            files.insert(path);
+        }
+    }
     // A directory precedes the paths in it.
     for path in &classes.undeclared {
         let candidate = Candidate { placement, fleet, tracked, path };
         if !data.covers(path) && candidate.needs_declaration() {
             unclear.insert(path);
-            let list = if candidate.looks_like_files() { &mut files } else { &mut data };
-            list.insert(path);
+            if candidate.has_input() || (candidate.has_source() && !candidate.has_left()) {
+                files.insert(path);
+            } else {
+                data.insert(path);
+                if candidate.has_source() {
+                    doubtful.insert(path);
+                }
+            }
         }
     }
     if unclear.is_empty() {
@@ -50,8 +63,13 @@ pub(super) fn refuse(
         unclear.describe(),
         if is_new { "add these lines to" } else { "replace x-weft with these lines in" },
         fleet.workspace.originals[0],
-        list("files", "Each deployment sends your edits, without what Git ignores.", &files),
-        list("data", "Moves with its service, and never gets your edits.", &data),
+        list(
+            "files",
+            "Each deployment sends your edits, without what Git ignores.",
+            &files,
+            &doubtful
+        ),
+        list("data", "Moves with its service, and never gets your edits.", &data, &doubtful),
     )
 }
 
@@ -71,20 +89,15 @@ impl Candidate<'_> {
             return false;
         }
 
-        let mut files = placement.layout.state.files.iter();
-        let is_file =
-            files.any(|file| fleet.workspace.inside(Path::new(file)).as_deref() == Some(path));
-
         let mut is_used_elsewhere = false;
         for (name, service) in placement.layout.project.services() {
-            if placement.is_dormant(name) || !self.is_mounted_by(service) {
+            // A mount of a directory above the path would silently lack it on another host.
+            let mounted = self.mounts_of(service);
+            if placement.is_dormant(name) || !mounted.overlaps(path) {
                 continue;
             }
             let hosts = &placement.record.services[name];
-            let is_split = hosts.len() > 1 && !is_replicated(&service.labels);
-            let follows =
-                !placement.requests.contains_key(name) && !placement.lost(name).is_empty();
-            if is_split || (is_file && follows) {
+            if mounted.has_within(path) && hosts.len() > 1 && !is_replicated(&service.labels) {
                 return true;
             }
             let former_hosts = placement.before.get(name).into_iter().flatten();
@@ -93,36 +106,54 @@ impl Candidate<'_> {
 
         let is_read_elsewhere = self.has_input() && fleet.others().next().is_some();
         is_read_elsewhere
+            || self.takes_service_along()
             || (is_used_elsewhere && (self.tracked.has_within(path) || self.was_sent()))
     }
 
-    /// Chooses the list to suggest. A hidden file such as `.gitkeep` often only holds the place of a
-    /// database's directory, so it does not count.
-    fn looks_like_files(&self) -> bool {
-        let item = self.item();
-        let mut holders = self.fleet.hosts.values().filter(|host| host.has_current(&item));
-        let has_left = !self.fleet.local().has_current(&item) && holders.next().is_some();
+    /// Returns whether the path is a single file, and a service that mounts it moves without being named.
+    fn takes_service_along(&self) -> bool {
+        let Self { placement, fleet, path, .. } = *self;
+        let mut files = placement.layout.state.files.iter();
+        let is_file =
+            files.any(|file| fleet.workspace.inside(Path::new(file)).as_deref() == Some(path));
 
+        is_file
+            && placement.layout.project.services().any(|(name, service)| {
+                let follows =
+                    !placement.requests.contains_key(name) && !placement.lost(name).is_empty();
+                follows && !placement.is_dormant(name) && self.mounts_of(service).contains(path)
+            })
+    }
+
+    /// Returns whether the path is recorded as data, and only other hosts have it.
+    fn has_left(&self) -> bool {
+        let item = self.item();
+        !self.fleet.local().has_current(&item)
+            && self.fleet.others().any(|host| host.has_current(&item))
+    }
+
+    /// Returns whether the path has the operator's files. A hidden file such as `.gitkeep` often only
+    /// holds the place of a database's directory, so it does not count.
+    fn has_source(&self) -> bool {
         let is_source = |file: &Path| {
             file.starts_with(self.path) && (file == self.path || !file_name(file).starts_with('.'))
         };
         let mut received = self.fleet.others().flat_map(|host| &host.files.versions);
-        let has_source = self.tracked.iter().any(|file| is_source(file))
+        self.tracked.iter().any(|file| is_source(file))
             || received.any(|(file, versions)| {
                 is_source(file) && !versions.iter().any(|version| Content::Directory.is_in(version))
-            });
-        self.has_input() || (has_source && !has_left)
+            })
     }
 
-    /// Returns whether a service mounts the path, or something in it.
-    fn is_mounted_by(&self, service: &Service) -> bool {
+    /// Returns the parts of the project's directory that a service mounts.
+    fn mounts_of(&self, service: &Service) -> Paths {
         let project = self.placement.layout.project;
         let mounts = service.volumes.iter().filter(|mount| !mount.is_socket());
         let paths = mounts.filter_map(|mount| mounted_path(project, mount)).map(Path::to_owned);
-        let mut inside = paths
+        paths
             .chain(project.attached_files(service))
-            .filter_map(|path| self.fleet.workspace.inside(&path));
-        inside.any(|path| path.starts_with(self.path))
+            .filter_map(|path| self.fleet.workspace.part_in(&path))
+            .collect()
     }
 
     /// Returns whether a deployment has sent the path as files, and none has recorded it as data.
@@ -143,7 +174,8 @@ impl Candidate<'_> {
 }
 
 /// Formats one list of `x-weft`. An empty one is printed too, so that the operator sees the choice.
-fn list(key: &str, comment: &str, paths: &Paths) -> String {
+/// The `doubtful` paths are recorded as data, which an earlier release may have guessed wrongly.
+fn list(key: &str, comment: &str, paths: &Paths, doubtful: &Paths) -> String {
     let mut text = format!("\n  {key}: # {comment}");
     for path in paths {
         let name = path.to_string_lossy().replace('$', "$$");
@@ -151,6 +183,9 @@ fn list(key: &str, comment: &str, paths: &Paths) -> String {
             name.chars().all(|letter| letter.is_alphanumeric() || "./_-".contains(letter));
         let scalar = if is_plain { name } else { serde_json::Value::from(name).to_string() };
         text += &format!("\n    - {scalar}");
+        if doubtful.contains(path) {
+            text += " # It also has your files. List it under files if you edit them.";
+        }
     }
     text
 }

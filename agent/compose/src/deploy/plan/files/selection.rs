@@ -63,24 +63,18 @@ impl Selection {
             tracked: directory.tracked.clone().unwrap_or_default(),
             private: directory.outside_links.clone(),
             outside_links: directory.outside_links.clone(),
-            declared_files: data.declared_files.clone(),
+            declared_files: directory.with_targets(data.declared_files.clone()),
             omitted: directory.omitted.clone(),
             data: data.paths.clone(),
             generated: workspace.generated(),
             ..Self::default()
         };
 
-        // A link within the project stands for its target too.
-        let with_targets = |mut paths: Paths| {
-            let targets = paths.iter().filter_map(|path| directory.link_targets.get(path));
-            paths.extend(targets.collect::<Vec<_>>());
-            paths
-        };
         for &host in fleet.hosts.keys().chain(&fleet.unreachable) {
             let view = facts.views.of(host);
-            selection.add_host(host, with_targets(named_on(host, facts, placement)));
+            selection.add_host(host, directory.with_targets(named_on(host, facts, placement)));
             selection.mounted.extend(&mounted_by(view, view.project.service_names(), workspace));
-            selection.private.extend(&with_targets(secrets(view, workspace)));
+            selection.private.extend(&directory.with_targets(secrets(view, workspace)));
         }
         selection
     }
@@ -177,6 +171,7 @@ pub(crate) fn vacated_on(
     facts: &Facts,
     placement: &Placement<'_>,
     data: &DataPlan,
+    directory: &Directory,
 ) -> Paths {
     let services = host.services_where(Container::has_run);
     let leaving = services.iter().filter(|name| !placement.record.places(name, host.id));
@@ -184,7 +179,7 @@ pub(crate) fn vacated_on(
 
     let mut paths = mounted_by(view, leaving.map(String::as_str), &facts.fleet.workspace);
     paths.retain(|path| data.declared_files.contains(path));
-    paths
+    directory.with_targets(paths)
 }
 
 #[cfg(test)]

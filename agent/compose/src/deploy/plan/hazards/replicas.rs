@@ -64,13 +64,14 @@ pub(crate) fn lost_data(release: &Release<'_>) -> Vec<Hazard> {
     let mut hazards = Vec::new();
     for (name, former_hosts) in earlier.into_iter().flatten() {
         let Some(hosts) = placement.record.services.get(name) else { continue };
+        let items =
+            release.data.items.iter().filter(|surveyed| surveyed.usage.services.contains(name));
+        let is_essential = items.clone().any(|surveyed| surveyed.usage.is_essential);
         let is_lost = !former_hosts.iter().any(|host| fleet.is_member(*host))
             && !placement.before.contains_key(name.as_str())
             && !placement.is_dormant(name)
-            && has_data(placement.layout, name);
-        let is_chosen = release.data.items.iter().any(|surveyed| {
-            surveyed.usage.services.contains(name) && surveyed.situation.choice.is_some()
-        });
+            && (is_essential || has_data(placement.layout, name));
+        let is_chosen = items.clone().any(|surveyed| surveyed.situation.choice.is_some());
 
         if is_lost && !is_chosen {
             hazards.push(Hazard {

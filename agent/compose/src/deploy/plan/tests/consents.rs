@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::recording::{REMOVED, Recording, bind, publishing};
+use super::recording::{REMOVED, Recording, UPLOADS, bind, publishing};
 
 #[test]
 fn move_of_data() {
@@ -28,6 +28,42 @@ fn files_that_a_leaving_service_has_written() {
     assert!(planned.text.contains(line), "{}", planned.text);
     assert!(planned.text.contains("h2 no longer needs ./web.conf."), "{}", planned.text);
     assert_eq!(planned.consent, None);
+}
+
+#[test]
+fn files_that_a_service_may_have_written_on_this_host() {
+    let leaving_with = |directory: Value| {
+        Recording::unchanged()
+            .service("web", json!({"volumes": {"+": bind("/var/lib/shop/app", "/app")}}))
+            .project(json!({"x-weft": {"files": ["./app"]}}))
+            .edit("/files/directory", directory)
+            .place("web=h2")
+    };
+
+    leaving_with(json!({"omitted": ["./app/rows"]})).risks(
+        "A service leaves h1 without ./app/rows, which Git ignores. The files stay there. If they \
+         are data, list them or their directory under data in x-weft.",
+    );
+    leaving_with(json!({"link_targets": {"./app": "./v7"}, "omitted": ["./v7/rows"]}))
+        .risks("leaves h1 without ./v7/rows, which Git ignores.");
+    leaving_with(json!({"tracked": ["./app/README"], "tree": {"./app/rows": Recording::file()}}))
+        .risks("./app/rows, which it may change after weft has sent a copy.");
+    assert_eq!(leaving_with(json!({})).plan().unwrap().consent, None);
+}
+
+#[test]
+fn data_that_becomes_files() {
+    let declared = || Recording::unchanged().project(json!({"x-weft": {"files": ["./uploads"]}}));
+
+    assert_eq!(declared().plan().unwrap().consent, None);
+    declared().edit("/fleet/hosts/@h2/copies/1/1/current", json!(true)).risks(
+        "The data in ./uploads on h2 will count as files, and no longer move with its service. If \
+         it is still data, undo your edit of its mount or of x-weft.",
+    );
+    declared()
+        .edit("/fleet/hosts/@h1/copies/1/0", json!({"project_path": "uploads/photos"}))
+        .path("h1", &format!("{UPLOADS}/photos"), "Filled")
+        .risks("The data in ./uploads/photos on h1 will count as files");
 }
 
 #[test]
@@ -136,6 +172,17 @@ fn data_on_a_removed_host() {
         "store will start empty on h2, because its data was on a host that has left the cluster. \
          If you have a backup, restore it before the service's clients start.",
     );
+    let keys = "/var/lib/shop/pki";
+    let copies = json!({"copies": {"+": [{"project_path": "pki"}, {}]}});
+    let with_keys = || {
+        after_removal(json!([bind(keys, "/var/log/pki")]))
+            .host("h1", copies.clone())
+            .host("h2", copies.clone())
+            .path("h1", keys, "Missing")
+            .path("h2", keys, "Missing")
+    };
+    assert_eq!(with_keys().plan().unwrap().consent, None);
+    with_keys().project(json!({"x-weft": {"data": ["./pki"]}})).risks("store will start empty");
     assert_eq!(after_removal(json!([])).plan().unwrap().consent, None);
 }
 
@@ -154,6 +201,18 @@ fn mount_from_another_checkout() {
     for change in [mount, label] {
         assert_eq!(Recording::unchanged().edit(web, change).plan().unwrap().consent, None);
     }
+}
+
+#[test]
+fn first_mount_from_another_checkout() {
+    let elsewhere =
+        || Recording::unchanged().host("h1", json!({"deployment": {"directory": "/srv/shop"}}));
+
+    assert_eq!(elsewhere().plan().unwrap().consent, None);
+    elsewhere().edit("/fleet/hosts/@h1/containers/1/Mounts", json!([])).risks(
+        "web on h1 will mount /var/lib/shop/web.conf. If this directory is temporary, as a CI \
+         workspace is, deploy from /srv/shop instead.",
+    );
 }
 
 #[test]

@@ -197,3 +197,44 @@ fn dormant_services_lost_data_blocks_nothing() {
     with_lost_data().refuses("./uploads of tool is missing from its host");
     with_lost_data().edit("/source/state/disabled", json!(["tool"])).plan().unwrap();
 }
+
+#[test]
+fn placeholder_in_the_checkout_is_hidden_from_git() {
+    assert_eq!(Recording::moved().plan().unwrap().placeholders.describe(), "./uploads");
+    assert!(Recording::unchanged().plan().unwrap().placeholders.is_empty());
+}
+
+#[test]
+fn job_that_had_ended_on_its_host_may_end_again() {
+    let after_exit = |code: u8| {
+        let state = json!({"Running": false, "Status": "exited", "ExitCode": code});
+        Recording::unchanged().edit("/fleet/hosts/@h2/containers/0/State", state).plan().unwrap()
+    };
+
+    assert_eq!(after_exit(0).successors, ["h1 db", "h1 web"]);
+    assert_eq!(after_exit(1).successors, ["h1 db", "h1 web", "h2 web"]);
+}
+
+#[test]
+fn dormant_mount_does_not_detach_inner_data_from_its_service() {
+    let inner = "/var/lib/shop/uploads/photos";
+    let backup = json!({"image": "tool", "profiles": ["tools"], "volumes": [bind(inner, "/data")]});
+    let item = json!({"project_path": "uploads/photos"});
+
+    let planned = Recording::moved()
+        .project(json!({"x-weft": {"files": ["./uploads"], "data": ["./uploads/photos"]}}))
+        .service("backup", backup)
+        .edit("/source/state/disabled", json!(["backup"]))
+        .placed(json!({"backup": ["@h1"]}))
+        .edit("/fleet/hosts/@h1/copies/1/0", item.clone())
+        .edit("/fleet/hosts/@h2/copies/1/0", item)
+        .host("h1", json!({"readings": {"sizes": {inner: 1}}}))
+        .path("h1", inner, "Filled")
+        .path("h2", inner, "Missing")
+        .plan()
+        .unwrap();
+
+    let mut lines = planned.text.lines();
+    let is_moved = lines.any(|line| line.contains("./uploads/photos") && line.contains("db"));
+    assert!(is_moved, "{}", planned.text);
+}

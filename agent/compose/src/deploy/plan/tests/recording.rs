@@ -5,12 +5,15 @@
 //! `./web.conf`. The facts name the hosts' IDs as `@h1` and `@h2`.
 
 use serde_json::{Value, json};
+use weft_executor::paths::Paths;
 use weft_terminal::output::{Format, Output};
 
 use crate::{
     deploy::{
         facts::Facts,
-        plan::{deployment::Deployment, hazards::TAKES_RISKS, placement, summary::Summary},
+        plan::{
+            deployment::Deployment, hazards::TAKES_RISKS, health::Past, placement, summary::Summary,
+        },
     },
     place::request::Request,
     read::record::RECORD,
@@ -32,6 +35,10 @@ pub(super) struct Planned {
     /// A line for each unit with a task, sorted by host and service.
     pub(super) tasks: Vec<String>,
     pub(super) consent: Option<&'static str>,
+    /// The placeholders in the directory on h1, which Git must ignore.
+    pub(super) placeholders: Paths,
+    /// The host and service of each container that must keep running once it is replaced.
+    pub(super) successors: Vec<String>,
 }
 
 impl Recording {
@@ -53,6 +60,11 @@ impl Recording {
     /// The operator moves `db` to h2 instead.
     pub(super) fn moved() -> Self {
         Self::parse(UNCHANGED, include_str!("recordings/move.patch.json"))
+    }
+
+    /// Returns the entry of a regular file in a tree.
+    pub(super) fn file() -> Value {
+        Self::unchanged().facts["files"]["directory"]["tree"]["./web.conf"].take()
     }
 
     fn parse(text: &str, patch: &str) -> Self {
@@ -189,7 +201,25 @@ impl Recording {
             tasks.push(format!("{} {}: {task:?}", facts.fleet.name(unit.host), unit.service));
         }
         tasks.sort();
-        Ok(Planned { text: String::from_utf8(text)?, tasks, consent: deployment.needs_consent() })
+
+        let mut successors = Vec::new();
+        for host in facts.fleet.hosts.values() {
+            for mut container in host.own_containers().cloned() {
+                container.id = "replacement".into();
+                if matches!(deployment.release.baseline.past(host, &container), Past::Successor) {
+                    successors.push(format!("{} {}", host.name, container.service()));
+                }
+            }
+        }
+        successors.sort();
+
+        Ok(Planned {
+            text: String::from_utf8(text)?,
+            tasks,
+            consent: deployment.needs_consent(),
+            placeholders: deployment.release.data.placeholders(facts.fleet.here),
+            successors,
+        })
     }
 
     #[track_caller]

@@ -36,5 +36,14 @@ impl Scenario {
             let builds = host.tags.values().filter(|id| id.starts_with("sha256:web-"));
             assert!(builds.count() <= 3, "{} has the tags {:?}", host.name, host.tags);
         }
+
+        self.operator.wait(SETTLING_TIME).await;
+        self.operator.place("web", ["h1".into()].into());
+        let ending = self.operator.deploy(&[], None).await;
+        self.operator.expect_success(&ending);
+        for host in &self.operator.world.lock().hosts[1..] {
+            let has_kept = host.tags.keys().any(|tag| tag.starts_with("weft.invalid/kept"));
+            assert!(!has_kept, "{} has the tags {:?}", host.name, host.tags);
+        }
     }
 }

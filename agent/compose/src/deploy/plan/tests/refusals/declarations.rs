@@ -80,6 +80,52 @@ fn shared_file_takes_no_unnamed_service_along() {
 }
 
 #[test]
+fn shared_env_file_takes_no_unnamed_service_along() {
+    let mounts = json!({"volumes": {"+": bind("/var/lib/shop/.env", "/.env")}});
+    Recording::moved()
+        .service("db", mounts.clone())
+        .service("web", mounts)
+        .edit("/source/state/files", json!(["/var/lib/shop/.env"]))
+        .place("web=h2")
+        .refuses("without what Git ignores.\n    - ./.env");
+}
+
+#[test]
+fn tracked_path_inside_another_hosts_mount_needs_a_declaration() {
+    let mut code = bind(APP, "/app");
+    code["read_only"] = true.into();
+    let migrations = "/var/lib/shop/app/migrations";
+    let tool = json!({"image": "tool", "profiles": ["tools"], "volumes": [bind(migrations, "/m")]});
+
+    Recording::unchanged()
+        .service("web", json!({"volumes": {"+": code}}))
+        .service("tool", tool)
+        .edit("/source/state/disabled", json!(["tool"]))
+        .edit("/data", json!({"tracked": ["./app/migrations/1.sql"]}))
+        .refuses("without what Git ignores.\n    - ./app/migrations");
+}
+
+#[test]
+fn recorded_data_with_tracked_files_may_be_either() {
+    Recording::moved()
+        .edit("/fleet/hosts/@h1/copies/1/1/current", json!(false))
+        .edit("/fleet/hosts/@h2/copies/1/1/current", json!(true))
+        .edit("/data", json!({"tracked": ["./uploads/main.py"]}))
+        .refuses("- ./uploads # It also has your files. List it under files if you edit them.");
+}
+
+#[test]
+fn data_has_no_file_that_compose_reads() {
+    Recording::unchanged()
+        .edit("/fleet/workspace", json!({"inputs": ["./uploads/app.env"]}))
+        .project(declaring(json!({"data": ["./uploads"]})))
+        .refuses(
+            "every host needs ./uploads/app.env, which Compose reads, but x-weft declares it as \
+             data; move that file out of the data, or list the mount under files instead",
+        );
+}
+
+#[test]
 fn dormant_service_needs_no_declaration() {
     let tool = json!({"image": "tool", "profiles": ["tools"], "volumes": [bind(UPLOADS, "/data")]});
     Recording::unchanged()

@@ -37,7 +37,8 @@ fn change_to_a_file_that_a_host_has_edited() {
 
     with_edit("own").refuses(
         "h2 would miss your changes to ./web.conf, because it has its own edited version; make \
-         the same changes in /var/lib/shop there, or remove that version to get this host's",
+         the same changes in /var/lib/shop there, or remove that version to get this host's. If it \
+         has the changes already, any edit of it, such as a comment, confirms that",
     );
     with_edit("own, with the changes").plan().unwrap();
     with_edit("own").edit("/options/services", json!(["db"])).plan().unwrap();

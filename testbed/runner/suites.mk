@@ -64,7 +64,7 @@ record-facts: deps engine-deps application-deps current-programs lab-build ## Re
 	$(SUITE) 'ignored(test-deploy) & test(facts_of_deployments)'
 
 RELEASE_SUITES += test-deploy
-test-deploy.reads = $(call tests,docker) docs/*/compose*.md README.md deploy/examples/redis-sentinel/* docs/guides/outside-access.md
+test-deploy.reads = $(call tests,docker) docs/*/compose.md README.md deploy/examples/redis-sentinel/* docs/guides/outside-access.md
 test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and a sample of interruptions; SEED=... repeats a run
 	@deploy/deps.sh ssh registry web
 	$(WITH_PREVIOUS) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \

@@ -363,8 +363,8 @@ fn read(site: &Site, host: usize) -> anyhow::Result<String> {
 
 /// Runs the reference's commands for a volume and for a directory.
 fn undo_retirements(site: &Site, host: usize) -> anyhow::Result<()> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/compose-deploy.md");
-    let mut blocks = Block::read(&page)?.into_iter();
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/compose.md");
+    let mut blocks = Block::read_section(&page, "Retired copies")?.into_iter();
     for name in ["shop_data", "data"] {
         let commands = blocks.next().context("the reference lacks a block")?.text;
         site.sh(host, &format!("copy=$(find /var/lib -name '{name}.*.retired')\n{commands}"))?;

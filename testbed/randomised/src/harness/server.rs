@@ -45,7 +45,8 @@ impl Server {
         Self::start_on(namespace, name, &PORTS)
     }
 
-    /// Starts a server that also answers DNS queries, unless it is sick. Only [`DOMAIN`] exists.
+    /// Starts a server that also answers DNS queries, unless it is sick. Only [`DOMAIN`] and the
+    /// names below it exist.
     pub(crate) fn start_with_dns(namespace: &Path, name: &str) -> anyhow::Result<Self> {
         Self::start_on(namespace, name, &[&PORTS[..], &[(Role::Dns, 53)]].concat())
     }
@@ -128,7 +129,7 @@ impl Task {
                 let (length, client) =
                     UdpSocket::from(socket.try_clone()?).recv_from(&mut buffer)?;
                 let zone = |name: &str| {
-                    (name == DOMAIN).then_some(OUTSIDE[0]).into_iter().collect::<Vec<_>>()
+                    name.ends_with(DOMAIN).then_some(OUTSIDE[0]).into_iter().collect::<Vec<_>>()
                 };
                 if !self.sick.load(Ordering::Relaxed)
                     && let Some(response) = dns_response(&buffer[..length], zone)
@@ -190,7 +191,7 @@ fn listen(ports: &[(Role, u16)]) -> io::Result<Vec<(Role, Socket)>> {
     ports.iter().copied().map(open).collect()
 }
 
-/// The only name that the DNS server resolves.
+/// The only external domain that has addresses.
 pub(crate) const DOMAIN: &str = "api.outside.test";
 /// The byte that makes an echo server close its side of the connection, and keep reading.
 pub(crate) const HALF_CLOSE: u8 = b'!';

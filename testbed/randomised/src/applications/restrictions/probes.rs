@@ -5,8 +5,8 @@ use std::fmt;
 use super::{
     expectation::{Exception, Expectation, Fault},
     model::{Container, Model, Origin},
-    names::{HOSTS, Network, Replica},
-    step::{Action, COMMAND_PORTS, Destination, FILE_PORTS, LABEL_PORTS, SERVER_PORTS},
+    names::{HOSTS, Name, Network, Replica},
+    step::{Action, COMMAND_PORTS, FILE_PORTS, LABEL_PORTS, SERVER_PORTS},
     verdict::{Connection, Member, Peer, Verdict},
 };
 
@@ -39,7 +39,7 @@ pub(super) enum Target {
     Partner,
     /// The address behind the network's forwarder.
     Lan(Network),
-    /// The network's DNS server, with a query for the partner's name.
+    /// The network's DNS server, with a query for a new name of the partner.
     Resolver(Network),
 }
 
@@ -252,28 +252,37 @@ fn from_hosts(model: &Model, container: &Container, port: u16) -> Vec<Probe> {
 
 /// A container without any egress cannot resolve outside names.
 fn lookup(model: &Model, container: &Container) -> Probe {
-    let network = container.default_route;
-    let from = Member::Container(&container.replica.name);
-
-    // Only a deny for all ports matches the port of DNS.
-    let mut verdict = Connection { network, from, to: Peer::Elsewhere, port: 53 }.verdict(model);
-    let has_some_egress = model.policies.iter().any(|policy| {
-        policy.rule.action == Action::Allow
-            && policy.rule.network == network
-            && !matches!(policy.rule.to, Destination::Containers(_))
-            && policy.is_in_force()
-            && policy.from.selects(&container.replica.name)
-    });
-    if has_some_egress {
-        verdict = Verdict::Allowed;
+    let on_network = |network| lookup_verdict(model, &container.replica.name, network);
+    let mut verdict = on_network(container.default_route);
+    let is_denied_everywhere =
+        container.networks.iter().all(|network| on_network(*network).is_denied());
+    if verdict.is_denied() && !is_denied_everywhere {
+        verdict = Verdict::Either(Exception::LookupWithOpenNetwork);
     }
 
     Probe {
         client: Client::Container(container.replica.clone()),
-        target: Target::Resolver(network),
+        target: Target::Resolver(container.default_route),
         port: 53,
         expected: verdict.blaming(Fault::LookupLeak).towards(PARTNER.to_owned()),
     }
+}
+
+fn lookup_verdict(model: &Model, name: &Name, network: Network) -> Verdict {
+    let has_some_egress = model.policies.iter().any(|policy| {
+        policy.rule.action == Action::Allow
+            && policy.rule.network == network
+            && policy.to.is_none()
+            && policy.is_in_force()
+            && policy.from.selects(name)
+    });
+    if has_some_egress {
+        return Verdict::Allowed;
+    }
+
+    // Only a deny for all ports matches the port of DNS.
+    let from = Member::Container(name);
+    Connection { network, from, to: Peer::Elsewhere, port: 53 }.verdict(model)
 }
 
 /// A port leads to the containers that its service's name meant.

@@ -219,12 +219,14 @@ fn accepted(ran: Ran) -> Outcome<Ran> {
     }
 }
 
-/// Returns whether the DNS server that `dial` names resolves the partner's name.
+/// Returns whether the DNS server at `dial` resolves a new name of the partner. An old name would
+/// show nothing, because an egress deny keeps the names that are already in use resolving.
 fn resolves(dial: &Dial) -> bool {
+    let name = format!("q{}.{DOMAIN}", rand::random::<u64>());
     let socket = Dial { protocol: Protocol::Udp, ..dial.clone() }.connect();
     let reply = socket.map_err(anyhow::Error::from).and_then(|socket| {
         socket.set_nonblocking(false)?;
-        query(&UdpSocket::from(socket), DOMAIN, Question::A, TIMEOUT)
+        query(&UdpSocket::from(socket), &name, Question::A, TIMEOUT)
     });
     reply.is_ok_and(|reply| reply.addresses == [OUTSIDE[0]])
 }

@@ -6,6 +6,7 @@
 
 mod host;
 mod impacts;
+mod contested_ports;
 mod differences;
 mod release_file;
 mod plan;

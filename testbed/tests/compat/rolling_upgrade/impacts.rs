@@ -72,6 +72,31 @@ fn dry_run_names_what_changes_and_its_commands_keep_it() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs the previous release: run `make test-upgrade`"]
+fn dry_run_names_the_container_that_would_not_start_again() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let host = lab.host(1);
+    let current = fs::read_link(host.dir().join("bin/weft"))?;
+    install(host, &previous_release()?)?;
+    lab.form_cluster()?;
+    lab.create_network("app --label-ports 8080")?;
+    let mut containers = Vec::new();
+    for (name, service) in [("shop-1", "shop"), ("shop-2", "shop"), ("blog-1", "blog")] {
+        let container = host.container(name)?;
+        container.attach("app", &format!("--service {service} --label weft.publish=8080:80"))?;
+        containers.push(container);
+    }
+
+    let upgrade = dry_run(host, &current, "")?;
+
+    ensure!(upgrade.matches("will not start again").count() == 1, "{upgrade}");
+    let named = "blog-1 will not start again, because service shop has its port 8080/tcp";
+    ensure!(upgrade.contains(named), "{upgrade}");
+    lab.finish();
+    Ok(())
+}
+
 /// Returns the output of a dry run by the `current` binary. The command fails after it has printed
 /// the impacts, because the lab's hosts have neither systemd nor SSH.
 fn dry_run(host: &Host, current: &Path, options: &str) -> anyhow::Result<String> {

@@ -14,6 +14,7 @@ use weft_terminal::output::{self, Output};
 use weft_vxlan::exposed_name;
 
 use super::{
+    contested_ports::{self, ContestedPort},
     differences::{self, Difference, NetworkFacts},
     versions::Versions,
 };
@@ -52,6 +53,12 @@ pub(super) async fn announce(
     for facts in &networks {
         let found = differences::find(facts, &networks);
         impacts.extend(found.iter().map(|difference| describe(&facts.network.name, difference)));
+    }
+
+    if versions.is_upgrade_from_previous(version) {
+        let services = agent.services_by_project(None).await?;
+        let contested = contested_ports::find(&agent.networks().await?, &services);
+        impacts.extend(contested.iter().map(of_contested_port));
     }
 
     for (opens, verb) in [(true, "open"), (false, "interrupt")] {
@@ -155,6 +162,14 @@ fn of_upgrade(network: &Label, difference: &Difference) -> Impact {
 
     let opens = matches!(difference, Difference::HostAccess { .. });
     Impact::new(network, opens, problem).kept_by(&keep)
+}
+
+fn of_contested_port(contested: &ContestedPort) -> Impact {
+    let ContestedPort { network, container, port, holder } = contested;
+    let problem =
+        format!("{container} will not start again, because service {holder} has its port {port}");
+    Impact::new(network, false, problem)
+        .with_advice(format!("first take that port out of the label weft.publish of {container}"))
 }
 
 fn of_rollback(network: &Label, difference: &Difference) -> Impact {

@@ -697,6 +697,12 @@ pub const SERVICE_LABEL: &str = "weft.service";
 /// Its value names the networks that may have the route.
 pub const OTHER_ROUTE_LABEL: &str = "weft.engine.route";
 
+/// Returns whether the container's egress leaves through `endpoint`. The endpoint's flag alone
+/// shows only that no other weft network has the route.
+pub(crate) fn has_default_route(endpoint: &Endpoint) -> bool {
+    endpoint.default_route && !endpoint.labels.contains_key(OTHER_ROUTE_LABEL)
+}
+
 /// Returns whether the kernel accepts `name` (`dev_valid_name()` in net/core/dev.c). Also rejects
 /// `lo`, which exists in every namespace.
 fn is_interface_name(name: &str) -> bool {

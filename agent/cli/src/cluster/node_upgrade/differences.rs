@@ -159,7 +159,8 @@ impl NetworkFacts {
         found
     }
 
-    /// Returns whether `source` has no egress on any of its networks, and may not resolve all names.
+    /// Returns whether `source` has no egress here, and no allow on another network lets it resolve
+    /// all names. The API does not show which network has the default route, so this one may.
     fn loses_lookups(&self, source: &Source<'_>, all: &[Self]) -> bool {
         if !source.has_no_egress(&self.network) {
             return false;
@@ -172,7 +173,7 @@ impl NetworkFacts {
         };
         all.iter().filter(|facts| !facts.network.internal).all(|facts| {
             let mut siblings = facts.containers.iter().filter(is_sibling);
-            siblings.all(|sibling| facts.source(sibling).has_no_egress(&facts.network))
+            siblings.all(|sibling| !facts.source(sibling).may_resolve_all())
         })
     }
 
@@ -242,11 +243,15 @@ impl<'a> Source<'a> {
         })
     }
 
+    /// Returns whether a policy gives some egress, or allows all lookups.
+    fn may_resolve_all(&self) -> bool {
+        // Only `--resolve '*'` matches the empty name.
+        self.policies.iter().any(|rule| gives_egress(rule) || rule.resolves(""))
+    }
+
     /// Returns whether the policies deny all egress from `network`, and do not allow all lookups.
     fn has_no_egress(&self, network: &Network) -> bool {
-        // Only `--resolve '*'` matches the empty name.
-        let is_open = |rule: &&Policy| gives_egress(rule) || rule.resolves("");
-        if network.internal || self.policies.iter().any(is_open) {
+        if network.internal || self.may_resolve_all() {
             return false;
         }
 

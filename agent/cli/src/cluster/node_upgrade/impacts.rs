@@ -141,7 +141,7 @@ fn of_upgrade(network: &Label, difference: &Difference) -> Impact {
             allow.option("from", source).option("to", host).option("port", port_list(ports)),
         ),
         Difference::Lookups { source } => (
-            format!("DNS will refuse external names to {source}, which has no egress"),
+            format!("DNS will refuse external names to {source} while it has no egress"),
             allow.option("from", source).option("resolve", "*"),
         ),
         Difference::Multicast => (

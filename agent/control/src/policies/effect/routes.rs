@@ -15,7 +15,7 @@ use super::coverage::{
 use crate::{
     cluster::{Cluster, Placed},
     refusal::{Refusal, refuse},
-    request::{OTHER_ROUTE_LABEL, Planned, Sandbox},
+    request::{OTHER_ROUTE_LABEL, Planned, Sandbox, has_default_route},
 };
 
 /// The default routes of the cluster's containers.
@@ -180,12 +180,6 @@ fn same_deny(deny: &Policy, Attachment { network, endpoint }: Attachment<'_>) ->
     let from = service_selector(endpoint);
     command!("weft policy deny {} --from {} --to-cidr {}", network.name, from, ranges.join(","))
         .option("port", deny.ports.merged())
-}
-
-/// Returns whether the container's egress leaves through `endpoint`. The endpoint's flag alone
-/// shows only that no other weft network has the route.
-fn has_default_route(endpoint: &Endpoint) -> bool {
-    endpoint.default_route && !endpoint.labels.contains_key(OTHER_ROUTE_LABEL)
 }
 
 /// Returns whether the Docker driver has attached `endpoint`. Unlike the other engines' plugins, it

@@ -10,7 +10,7 @@ use weft_model::{
 };
 
 use super::{Ruling, Target, decide, exposed_host::is_host, ruling, test};
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, request::has_default_route};
 
 /// The effect of one network's policies on an endpoint's queries for external names.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +30,9 @@ pub struct NameRules<'a> {
     /// The deny policy to report if all egress is denied except to listed destinations. `None`
     /// otherwise.
     pub closed_by: Option<&'a Label>,
+    /// Whether the endpoint has its container's default route.
+    has_route: bool,
+    families: BTreeSet<Family>,
 }
 
 impl<'a> NameRules<'a> {
@@ -39,6 +42,9 @@ impl<'a> NameRules<'a> {
         if network.internal {
             return rules;
         }
+
+        rules.has_route = endpoint.is_some_and(has_default_route);
+        rules.families = network.pools.iter().map(|pool| pool.subnet.family()).collect_tree();
 
         let is_learning = endpoint.is_some_and(|endpoint| is_learning(cluster, network, endpoint));
         let mut ranges = EgressRanges::default();
@@ -77,13 +83,25 @@ impl<'a> NameRules<'a> {
     /// Returns whether a container may resolve only the names that its policies list. `by_network`
     /// holds its rules on each of its networks that is not internal.
     ///
-    /// That is the case if all of them close its egress. The exception is a container that has
-    /// egress only by address, because weft cannot know which names lead to those addresses.
+    /// That is the case if it has no egress at all, or if all of its networks close its egress and
+    /// one lists domains. With egress only by address, weft cannot know which names it needs.
     pub fn limit_names(by_network: &[Self]) -> bool {
-        let is_closed = by_network.iter().all(|rules| rules.closed_by.is_some());
+        if by_network.is_empty() {
+            return false;
+        }
+
+        let is_closed = |rules: &Self| rules.closed_by.is_some();
+        let lacks_egress = by_network.iter().all(|rules| {
+            !rules.has_egress && (is_closed(rules) || rules.is_unrouted_among(by_network))
+        });
         let has_domains = by_network.iter().any(|rules| rules.has_domains);
-        let has_egress = by_network.iter().any(|rules| rules.has_egress);
-        !by_network.is_empty() && is_closed && (has_domains || !has_egress)
+        lacks_egress || (has_domains && by_network.iter().all(is_closed))
+    }
+
+    /// Returns whether another network takes all the egress that this one could carry.
+    fn is_unrouted_among(&self, by_network: &[Self]) -> bool {
+        let takes_over = |other: &Self| other.has_route && self.families.is_subset(&other.families);
+        !self.has_route && by_network.iter().any(takes_over)
     }
 
     /// Records an allow policy that certainly selects the endpoint.

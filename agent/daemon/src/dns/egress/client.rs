@@ -433,6 +433,23 @@ mod tests {
     }
 
     #[test]
+    fn open_network_without_the_default_route_allows_no_names() {
+        let networks = [network(1, "app"), network(2, "other")];
+        let deny = fixture::policy(json!({"action": "deny", "to_cidr": ["0.0.0.0/0"]}));
+
+        for (routed, is_refused) in [(&networks[0], true), (&networks[1], false)] {
+            let mut snapshot = with_policies(&networks, &[], &[(0, deny.clone())]);
+            for local in Arc::make_mut(&mut snapshot.state).endpoints.by_id.values_mut() {
+                local.endpoint.default_route = local.endpoint.network == routed.id;
+            }
+
+            let client = Client::at(&snapshot, (networks[1].id, "10.2.0.8".parse().unwrap()));
+
+            assert_eq!(client.refuses("example.org"), is_refused, "{}", routed.name);
+        }
+    }
+
+    #[test]
     fn srv_name_belongs_only_to_its_own_domain() {
         let networks = [network(1, "app")];
         for (key, pattern, expected) in [

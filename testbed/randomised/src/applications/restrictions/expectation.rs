@@ -54,9 +54,6 @@ pub(super) enum Exception {
     LaterDefaultRoute,
     /// A container whose egress is denied may connect to a forwarder, and so reaches its LAN.
     EgressThroughForwarder,
-    /// A container has no egress, but resolves outside names, because a network without its default
-    /// route does not deny that egress too.
-    LookupWithOpenNetwork,
     /// A deny was deleted from the file, and stays until `--prune`.
     UnprunedDeny,
     /// A deny without `--from` closes the host out of all ports, whatever the allows.

@@ -5,7 +5,7 @@ use std::fmt;
 use super::{
     expectation::{Exception, Expectation, Fault},
     model::{Container, Model, Origin},
-    names::{HOSTS, Name, Network, Replica},
+    names::{HOSTS, Network, Replica},
     step::{Action, COMMAND_PORTS, FILE_PORTS, LABEL_PORTS, SERVER_PORTS},
     verdict::{Connection, Member, Peer, Verdict},
 };
@@ -252,13 +252,7 @@ fn from_hosts(model: &Model, container: &Container, port: u16) -> Vec<Probe> {
 
 /// A container without any egress cannot resolve outside names.
 fn lookup(model: &Model, container: &Container) -> Probe {
-    let on_network = |network| lookup_verdict(model, &container.replica.name, network);
-    let mut verdict = on_network(container.default_route);
-    let is_denied_everywhere =
-        container.networks.iter().all(|network| on_network(*network).is_denied());
-    if verdict.is_denied() && !is_denied_everywhere {
-        verdict = Verdict::Either(Exception::LookupWithOpenNetwork);
-    }
+    let verdict = lookup_verdict(model, container);
 
     Probe {
         client: Client::Container(container.replica.clone()),
@@ -268,10 +262,11 @@ fn lookup(model: &Model, container: &Container) -> Probe {
     }
 }
 
-fn lookup_verdict(model: &Model, name: &Name, network: Network) -> Verdict {
+fn lookup_verdict(model: &Model, container: &Container) -> Verdict {
+    let name = &container.replica.name;
     let has_some_egress = model.policies.iter().any(|policy| {
         policy.rule.action == Action::Allow
-            && policy.rule.network == network
+            && container.networks.contains(&policy.rule.network)
             && policy.to.is_none()
             && policy.is_in_force()
             && policy.from.selects(name)
@@ -282,6 +277,7 @@ fn lookup_verdict(model: &Model, name: &Name, network: Network) -> Verdict {
 
     // Only a deny for all ports matches the port of DNS.
     let from = Member::Container(name);
+    let network = container.default_route;
     Connection { network, from, to: Peer::Elsewhere, port: 53 }.verdict(model)
 }
 

@@ -52,16 +52,16 @@ fn stopped_job_loses_its_lookups_unless_it_has_egress() {
 }
 
 #[test]
-fn container_with_another_open_network_keeps_its_lookups() {
+fn only_an_allow_on_another_network_keeps_the_lookups() {
     let deny = policy(json!({"action": "deny", "to_cidr": ["0.0.0.0/0"]}));
     let on = |network, policies| {
         NetworkFacts::new(network, policies, vec![endpoint(1, "db", &json!({}))], &BTreeMap::new())
     };
+    let allow = policy(json!({"action": "allow", "to_cidr": ["192.0.2.0/24"]}));
 
-    for internal in [false, true] {
-        let other = Network { internal, ..network(2, "other") };
-        let all = [on(network(1, "app"), vec![deny.clone()]), on(other, Vec::new())];
-        assert_eq!(find(&all[0], &all).len(), usize::from(internal));
+    for (policies, expected) in [(vec![], 1), (vec![allow], 0)] {
+        let all = [on(network(1, "app"), vec![deny.clone()]), on(network(2, "other"), policies)];
+        assert_eq!(find(&all[0], &all).len(), expected);
     }
 }
 

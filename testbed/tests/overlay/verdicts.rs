@@ -29,6 +29,8 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// The wait for responses while a change may still be on its way to the kernel.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 const MIN_ROUNDS: usize = 8;
+/// After this many rounds, blanket policies give the remaining kinds of route their missing verdicts.
+const RANDOM_ROUNDS: usize = 6;
 /// The test continues past `MIN_ROUNDS` until every kind of route has had every verdict, a name
 /// has been refused, and a domain policy has allowed a route in each family.
 const MAX_ROUNDS: usize = 60;
@@ -62,8 +64,11 @@ fn run(mut random: Random) -> anyhow::Result<(usize, usize)> {
     while rounds < MIN_ROUNDS || !missing.is_empty() || !by_domain.is_empty() {
         rounds += 1;
         ensure!(rounds <= MAX_ROUNDS, "these cases never occurred: {missing:?} {by_domain:?}");
-        // A lockdown hides other verdicts, so it starts once those have occurred.
-        test.change_policies(&mut random, missing.is_empty())?;
+        match missing.first() {
+            Some(&(_, verdict)) if rounds > RANDOM_ROUNDS => test.apply_to_all(verdict)?,
+            // A lockdown hides other verdicts, so it starts once those have occurred.
+            _ => test.change_policies(&mut random, missing.is_empty())?,
+        }
         test.check().with_context(|| format!("round {rounds}, with\n{}", test.describe()))?;
         for (id, member, route) in test.routes() {
             let (verdict, to) = (test.expected(member, route).0, route.to);
@@ -131,19 +136,31 @@ impl Test {
         decide(&self.policies, &client.terms, to, (route.protocol, route.to.port()))
     }
 
-    /// Replaces about half of the policies, and waits until both hosts list the result.
+    /// Replaces about half of the policies.
     fn change_policies(&mut self, random: &mut Random, locks_down: bool) -> anyhow::Result<()> {
-        let host = self.site.lab.host(random.pick(&[1, 2]));
+        let host = random.pick(&[1, 2]);
         let old: Vec<_> = self.policies.keys().filter(|_| random.one_in(2)).cloned().collect();
-        if !old.is_empty() {
-            host.weft(&format!("policy rm {NETWORK} {}", old.join(" ")))?.ok()?;
-            self.policies.retain(|name, _| !old.contains(name));
-        }
         let names = &self.site.names;
         let count = random.pick(&[2, 3, 4, 5]);
         let mut new: Vec<_> = (0..count).map(|_| Policy::random(random, names)).collect();
         if locks_down {
             new.extend(Policy::random_lockdown(random, names));
+        }
+        self.replace(host, &old, new)
+    }
+
+    /// Replaces all policies with ones that give every route `verdict`.
+    fn apply_to_all(&mut self, verdict: Verdict) -> anyhow::Result<()> {
+        let old: Vec<_> = self.policies.keys().cloned().collect();
+        self.replace(1, &old, Policy::blanket(verdict).into())
+    }
+
+    /// Removes `old` and adds `new` on one host, and waits until both hosts list the result.
+    fn replace(&mut self, host: u8, old: &[String], new: Vec<Policy>) -> anyhow::Result<()> {
+        let host = self.site.lab.host(host);
+        if !old.is_empty() {
+            host.weft(&format!("policy rm {NETWORK} {}", old.join(" ")))?.ok()?;
+            self.policies.retain(|name, _| !old.contains(name));
         }
         for policy in new {
             let added = host.weft(&policy.command(NETWORK))?;

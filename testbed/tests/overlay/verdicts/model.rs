@@ -108,6 +108,19 @@ impl Policy {
             && (self.ports.is_empty() || self.ports.contains(&port))
     }
 
+    /// Returns a policy for all connections between containers, and one for all egress.
+    pub(super) fn blanket(verdict: Verdict) -> [Self; 2] {
+        let everywhere = vec![([0_u8; 4].into(), 0), ([0_u8; 16].into(), 0)];
+        [Vec::new(), everywhere].map(|ranges| Self {
+            verdict,
+            from: Terms::new(),
+            to: Terms::new(),
+            ranges,
+            domains: Vec::new(),
+            ports: Vec::new(),
+        })
+    }
+
     /// Generates a domain policy, and a policy that denies its sources all other egress.
     pub(super) fn random_lockdown(random: &mut Random, names: &[String]) -> [Self; 2] {
         let Self { from, ports, .. } = Self::random(random, names);

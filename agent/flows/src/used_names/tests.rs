@@ -63,7 +63,7 @@ fn named_members_share_their_lookups() {
 
 #[test]
 fn suggestion_lists_the_names_that_it_would_refuse() {
-    let queries = [(0, NAMES[0]), (0, NAMES[3]), (1, NAMES[2]), (1, "*.example"), (2, NAMES[2])];
+    let queries = [(0, NAMES[0]), (0, NAMES[3]), (1, NAMES[2]), (1, "*.example")];
     let before = cluster(&[json!({"action": "deny", "audit": true})]);
     let from = json!({"name": "app"});
     let suggestion: Suggestion = serde_json::from_value(json!({

@@ -155,7 +155,7 @@ fn label_port_of_another_service() {
         web_has_port().edit("/source/state/networks/0/settings", json!({"label_ports": [allowed]}))
     };
 
-    let refusal = "cannot start, because service web has the port 80/tcp in its label \
+    let refusal = " cannot start, because service web has the port 80/tcp in its label \
                    weft.publish; choose another port, or first deploy with the port in neither \
                    service, adding --remove-orphans if you have renamed one";
     allowing().service("web", label("81")).service("db", label("80")).refuses(refusal);

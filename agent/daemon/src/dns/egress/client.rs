@@ -127,7 +127,12 @@ impl Client {
         for &(endpoint, network) in endpoints.iter().filter(|(_, network)| !network.internal) {
             let Some(address) = endpoint.ips().next() else { continue };
             sources.push(Source { endpoint: endpoint.id, network: network.id, address });
-            by_network.push(NameRules::of(&snapshot.cluster, network, Some(endpoint)));
+
+            // The node's state keeps the route beside the endpoint, not in it as the records do.
+            let stored = snapshot.state.endpoints.by_id.get(&endpoint.id);
+            let default_route = stored.is_some_and(|local| local.default_route);
+            let routed = Endpoint { default_route, ..endpoint.clone() };
+            by_network.push(NameRules::of(&snapshot.cluster, network, Some(&routed)));
         }
         client.is_closed = NameRules::limit_names(&by_network);
 
@@ -440,7 +445,7 @@ mod tests {
         for (routed, is_refused) in [(&networks[0], true), (&networks[1], false)] {
             let mut snapshot = with_policies(&networks, &[], &[(0, deny.clone())]);
             for local in Arc::make_mut(&mut snapshot.state).endpoints.by_id.values_mut() {
-                local.endpoint.default_route = local.endpoint.network == routed.id;
+                local.default_route = local.endpoint.network == routed.id;
             }
 
             let client = Client::at(&snapshot, (networks[1].id, "10.2.0.8".parse().unwrap()));

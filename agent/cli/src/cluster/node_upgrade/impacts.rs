@@ -1,7 +1,7 @@
 //! Names the traffic that an upgrade from release 0.9.0, or a rollback to it, opens or interrupts.
 //!
 //! The local agent may run either release, so this reads the policies and containers through the
-//! API that both have, and [`differences`](super::differences) compares their rules.
+//! API that both have, and [`differences`] compares their rules.
 
 use std::{collections::BTreeMap, io::Write as _};
 

@@ -140,7 +140,8 @@ struct Site {
 
 impl Site {
     fn build(lab: &Lab, site: &str, options: &str) -> anyhow::Result<Self> {
-        let (one, two) = (lab.host(1), lab.host(2));
+        let one = lab.host(1);
+        let two = lab.host(2);
         lab.create_network(&format!("{site}-app {options}"))?;
         lab.create_network(&format!("{site}-shop --docker {options}"))?;
         lab.create_network(&format!("{site}-apart --icc=false {options}"))?;

@@ -100,9 +100,9 @@ impl Locator<'_> {
 
     /// Returns this host if `item` has exactly Git's files here, such as a `.gitkeep`.
     fn clean_checkouts(&self, item: &Item, fleet: &Fleet) -> anyhow::Result<Nodes> {
-        let (Item::ProjectPath(path), Some(git)) = (item, self.git) else {
-            return Ok(Nodes::new());
-        };
+        let Item::ProjectPath(path) = item else { return Ok(Nodes::new()) };
+        let Some(git) = self.git else { return Ok(Nodes::new()) };
+
         let path = dotted(path);
         let root = &fleet.workspace.directory;
         let mut is_clean =

@@ -15,10 +15,8 @@ use crate::deploy::{
 
 /// Keeps the present image of `tag`, which is about to move to the `incoming` one.
 pub(super) fn keep(host: &mut LiveHost<'_>, tag: &str, incoming: &Built) -> anyhow::Result<()> {
-    let (Some(outgoing), Some(image)) = (host.images.built.get(tag), host.readings.images.get(tag))
-    else {
-        return Ok(());
-    };
+    let Some(outgoing) = host.images.built.get(tag) else { return Ok(()) };
+    let Some(image) = host.readings.images.get(tag) else { return Ok(()) };
     if outgoing.fingerprint != image.fingerprint || !kept::is_worth_keeping(outgoing, incoming) {
         return Ok(());
     }

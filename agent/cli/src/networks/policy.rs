@@ -40,7 +40,7 @@ enum Command {
     /// Deny connections, unless an allow policy matches them
     ///
     /// The command refuses a deny that would not hold: one that lies wholly within an allow, that
-    /// matches no container, or whose containers have another way out.
+    /// matches no container, or that another default route would bypass.
     #[command(after_help = "Examples:
   weft policy deny appnet --from web.shop --to db.shop --dry-run
   weft policy deny appnet --to env=prod,role=db --audit

@@ -1,7 +1,7 @@
 //! Decides whether the operator's policies on one network mean to deny a connection.
 //!
-//! An allow is an exception to the denies. However, nobody writes a deny in order to have no
-//! effect, so a deny that weft accepted wholly within an allow must hold.
+//! An allow is an exception to the denies. However, every deny is meant to have an effect, so one
+//! that weft has accepted must hold even if it lies wholly within an allow.
 
 use super::{
     expectation::{Exception, Expectation, Fault},
@@ -94,7 +94,7 @@ impl Connection<'_> {
         }
     }
 
-    /// Returns the policies in force that match the connection.
+    /// Returns the applied policies that match the connection.
     pub(super) fn policies<'m>(
         &self,
         model: &'m Model,

@@ -60,8 +60,7 @@ pub(crate) fn transfers(
         let Some(block) = local.layout.block_of(ip) else { continue };
         let ours = own.holder_of(local.layout.network(), ip).is_some_and(|(unit, _)| unit == block);
         let idle = !own.leases.contains_key(&ip) && !requests.contains_fixed(ip);
-        let owner = local.layout.lender(block);
-        if ours && idle && owner.is_some_and(|owner| local.is_reachable(owner)) {
+        if ours && idle && local.has_reachable_owner(block) {
             transfers.push(Transition::Transfer { block, ip });
         }
     }
@@ -84,8 +83,36 @@ pub(crate) fn returns(
     returns
 }
 
-/// Gives back the single addresses that are neither leased nor awaited on this node. A quarantined
-/// address is given back only if another node has requested it.
+/// Gives back idle single addresses if the block owners would otherwise deny this node's request
+/// for other ones. This overrides the quarantine.
+pub(crate) fn returns_for_allowance(
+    local: &LocalView<'_>,
+    own: &State,
+    requests: &Requests,
+) -> Vec<Transition> {
+    if own.wants.addresses.is_empty() {
+        return Vec::new();
+    }
+
+    let mut returns = Vec::new();
+    for family in [Family::V4, Family::V6] {
+        let budget = local.address_budget(own, family);
+        if budget.awaited == 0 {
+            continue;
+        }
+        let excess = (budget.unused + budget.awaited).saturating_sub(budget.limit);
+
+        // Start with the addresses that this node could request again.
+        let idle = idle_singles(own, requests).filter(|ip| Family::of(*ip) == family);
+        let mut units: Vec<Unit> = idle.map(Unit::Address).collect();
+        units.sort_by_key(|unit| !local.has_reachable_owner(*unit));
+        returns.extend(units.into_iter().take(excess).map(|unit| Transition::End { unit }));
+    }
+    returns
+}
+
+/// Gives back the idle single addresses. A quarantined address is given back only if another node
+/// has requested it.
 fn single_returns(
     local: &LocalView<'_>,
     own: &State,
@@ -95,12 +122,11 @@ fn single_returns(
     let wanted = LazyCell::new(|| wanted_elsewhere(local, own));
 
     let mut returns = Vec::new();
-    for &unit in own.holds.held.keys() {
-        let Unit::Address(ip) = unit else { continue };
-        let is_needed_here = own.leases.contains_key(&ip)
-            || requests.contains_fixed(ip)
-            || requests.singles(own, Family::of(ip)).any(|awaited| awaited == ip);
-        if is_needed_here {
+    for ip in idle_singles(own, requests) {
+        // Keep the address of an unreachable owner, or its container could not start again until
+        // that owner is back.
+        let unit = Unit::Address(ip);
+        if !local.has_reachable_owner(unit) {
             continue;
         }
 
@@ -109,6 +135,17 @@ fn single_returns(
         }
     }
     returns
+}
+
+/// Returns the held single addresses that are neither leased nor awaited on this node.
+fn idle_singles(own: &State, requests: &Requests) -> impl Iterator<Item = IpAddr> {
+    own.holds.held.keys().filter_map(move |&unit| {
+        let Unit::Address(ip) = unit else { return None };
+        let is_needed = own.leases.contains_key(&ip)
+            || requests.contains_fixed(ip)
+            || requests.singles(own, Family::of(ip)).any(|awaited| awaited == ip);
+        (!is_needed).then_some(ip)
+    })
 }
 
 /// Gives back the empty blocks that another node needs urgently, or that this node can spare.
@@ -184,7 +221,7 @@ fn empty_blocks(
     for (index, hold) in own.blocks(family) {
         // Keep the block of an unreachable owner, or it would be unusable until that owner is back.
         let unit = Unit::Block(family, index);
-        if !local.layout.lender(unit).is_some_and(|owner| local.is_reachable(owner)) {
+        if !local.has_reachable_owner(unit) {
             continue;
         }
 

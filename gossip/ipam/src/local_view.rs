@@ -54,6 +54,15 @@ struct UnusedUnits {
     limit: usize,
 }
 
+/// The single addresses of one family that count against this node's allowance.
+pub(crate) struct AddressBudget {
+    /// The addresses that are delegated to the node, and that no published endpoint uses.
+    pub(crate) unused: usize,
+    /// The addresses that the node has requested from reachable owners, and not yet received.
+    pub(crate) awaited: usize,
+    pub(crate) limit: usize,
+}
+
 impl<'a> Allowance<'a> {
     fn new(records: LocalView<'a>, kind: UnitKind, family: Family) -> Self {
         Self { records, kind, family, unused: OnceCell::new() }
@@ -262,8 +271,22 @@ impl<'a> LocalView<'a> {
         }
     }
 
+    /// Counts the single addresses of the node `own` as the block owners do for its allowance.
+    pub(crate) fn address_budget(&self, own: &'a State, family: Family) -> AddressBudget {
+        let unused = self.unused_addresses(family);
+        let missing = self.missing_addresses(own.node, &own.wants, family);
+        AddressBudget {
+            unused: unused.by_node.get(&own.node).copied().unwrap_or(0),
+            awaited: missing.filter(|ip| self.has_reachable_owner(Unit::Address(*ip))).count(),
+            limit: unused.limit,
+        }
+    }
+
     /// Returns a function that counts the blocks and single addresses denied to a node because it
     /// already holds the maximum number of unused ones.
+    ///
+    /// A request for a reserve does not count. A node makes one whenever it has just released many
+    /// addresses, because those are quarantined.
     pub(crate) fn refused(&self, family: Family) -> impl Fn(NodeId, &'a WantRecord) -> u64 {
         let block_allowance = Allowance::new(*self, UnitKind::Block, family);
         let address_allowance = Allowance::new(*self, UnitKind::Address, family);
@@ -274,7 +297,7 @@ impl<'a> LocalView<'a> {
             let mut refused = 0;
 
             let blocks = self.count_missing_blocks(node, want, family);
-            if blocks > 0 && block_allowance.of(node) == 0 {
+            if blocks > 0 && want.urgent.contains(&family) && block_allowance.of(node) == 0 {
                 refused += blocks;
             }
 
@@ -375,6 +398,10 @@ impl<'a> LocalView<'a> {
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         let live = self.me() == Some(node) || self.view.live.contains(&node);
         live && !self.view.revoked.contains(&node)
+    }
+
+    pub(crate) fn has_reachable_owner(&self, unit: Unit) -> bool {
+        self.layout.lender(unit).is_some_and(|owner| self.is_reachable(owner))
     }
 
     pub(crate) fn me(&self) -> Option<NodeId> {

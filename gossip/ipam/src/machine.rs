@@ -333,6 +333,11 @@ impl Ipam {
         self.apply(view, now, |local, own, _, _| holder::starts(local, own));
         self.age(now);
         self.update_wants(view, now);
+
+        // The request now lists only the single addresses that other owners must delegate.
+        self.apply(view, now, |local, own, requests, _| {
+            holder::returns_for_allowance(local, own, requests)
+        });
     }
 
     /// Runs one rule and applies its transitions to the state.

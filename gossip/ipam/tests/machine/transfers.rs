@@ -211,6 +211,43 @@ fn fixed_address_outside_range_is_reusable() {
     assert_eq!(again.unwrap_or_else(|_| until_served(&mut cluster, 0)).seq, 2);
 }
 
+#[test]
+fn fixed_address_is_kept_until_its_owner_is_back() {
+    let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 2);
+    let fixed = ip("10.0.0.200");
+    use_briefly(&mut cluster, 1, fixed);
+
+    cluster.hosts[0].stopped = true;
+    cluster.now += 10 * TIMING.idle.as_secs();
+    cluster.round();
+    cluster.allocate(1, Ask::Fixed(fixed)).unwrap();
+    cluster.stop(1, fixed, "web");
+
+    cluster.hosts[0].stopped = false;
+    cluster.now += TIMING.quarantine.as_secs();
+    cluster.round();
+    assert!(!cluster.hosts[1].ipam.records().holds.held.contains_key(&Unit::Address(fixed)));
+}
+
+/// The node may hold 8 unused addresses of this subnet, and no quarantine ends during the test.
+#[test]
+fn released_fixed_addresses_do_not_delay_new_ones() {
+    let mut cluster = Cluster::new(network(&["10.0.0.0/26"], 1), 2);
+    for last in 40..60 {
+        use_briefly(&mut cluster, 1, IpAddr::from([10, 0, 0, last]));
+    }
+
+    let held = cluster.hosts[1].ipam.records().holds.held.keys();
+    assert_eq!(held.filter(|unit| matches!(unit, Unit::Address(_))).count(), 8);
+}
+
+/// Starts a container with the address `fixed` on host `at`, and stops it again.
+fn use_briefly(cluster: &mut Cluster, at: usize, fixed: IpAddr) {
+    cluster.allocate(at, Ask::Fixed(fixed)).unwrap_err();
+    assert_eq!(until_served(cluster, at).ip, fixed);
+    cluster.stop(at, fixed, "web");
+}
+
 /// One member urgently requests every block and every address.
 #[test]
 fn greedy_member_cannot_exhaust_network() {
@@ -246,6 +283,11 @@ fn greedy_member_cannot_exhaust_network() {
     // The 62 assignable addresses in the 8 delegated blocks count as granted.
     let (blocks, addresses) = (u64::from(u32::MAX) - 8, 253 - 32 - 62);
     assert_eq!(refused(ipam.network(), &published), [(greedy, blocks + addresses)].into());
+
+    // A request for a reserve is denied too, but is not reported.
+    let reserve = WantRecord { blocks: wants.blocks.clone(), ..WantRecord::default() };
+    let modest = View { wants: [(greedy, &reserve)].into(), ..published };
+    assert_eq!(refused(ipam.network(), &modest), BTreeMap::new());
 
     // Using one address and its block raises each allowance by at most one.
     let address = units.iter().find_map(|unit| match unit {

@@ -21,6 +21,8 @@ use crate::{
 
 /// The time allowed for the kernel to destroy a network namespace after its last process exits.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum time a request waits for an earlier endpoint to release what it needs.
+pub(super) const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed to check, store and apply a change to published ports.
 ///
 /// The timeout is long, because Docker leaves the container without its network if the request
@@ -111,6 +113,9 @@ impl Controller {
         for pending in mem::take(&mut self.requests.pending) {
             let Err(reason) = self.grant(&pending) else { continue };
             match reason {
+                WaitReason::Refused(refusal) if self.may_end_with_detach(&pending, &refusal) => {
+                    self.keep_pending(pending, refusal, PREDECESSOR_TIMEOUT);
+                }
                 WaitReason::Refused(refusal) => self.refuse(&pending, refusal),
                 WaitReason::Waits { reason, timeout } => {
                     self.keep_pending(pending, reason, timeout);
@@ -121,6 +126,21 @@ impl Controller {
                 WaitReason::PortsUnknown(ports) => self.await_scan(pending, ports),
             }
         }
+    }
+
+    /// Returns whether a container's address, MAC address or host port may be taken only by a local
+    /// endpoint that is about to be deleted. After a reboot, that is the container's own old one.
+    fn may_end_with_detach(&self, pending: &Pending, refusal: &Refusal) -> bool {
+        let is_for_container =
+            matches!(pending.what, PendingRequest::Attach(_) | PendingRequest::Reserve { .. });
+        let is_taken = refusal.kind == RefusalKind::Conflict
+            && matches!(refusal.field, Some("addresses" | "mac" | "ports"));
+
+        // An endpoint that has lost its port is detached if its sandbox turns out to be gone.
+        let mut ids = self.state().endpoints.by_id.keys();
+        is_for_container
+            && is_taken
+            && ids.any(|id| self.is_detaching(*id) || self.kernel_ops.is_lost(*id))
     }
 
     /// Handles a request for a name that the local `endpoint` already has. Refuses the request if

@@ -5,16 +5,16 @@ use std::time::Duration;
 use weft_ipam::Ask;
 use weft_model::{AddressGrant, Endpoint, EndpointId, Family, MacAddr, Network, Pending};
 
-use super::{Controller, pending::WaitReason};
+use super::{
+    Controller,
+    pending::{PREDECESSOR_TIMEOUT, WaitReason},
+};
 use crate::{
     addresses::reuse,
     refusal::{Refusal, RefusalKind},
     request::Requester,
     state::EndpointState,
 };
-
-/// The maximum time a request waits for its predecessor to release an address.
-const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Controller {
     /// Remembers the addresses of an endpoint that is being detached.
@@ -104,7 +104,7 @@ impl Controller {
         }
     }
 
-    fn is_detaching(&self, id: EndpointId) -> bool {
+    pub(super) fn is_detaching(&self, id: EndpointId) -> bool {
         self.state().endpoints.get(id).is_some_and(|local| local.state == EndpointState::Detaching)
     }
 }

@@ -7,7 +7,10 @@ use weft_ipam::Ask;
 use weft_model::{Endpoint, Family, Pending};
 
 use super::{hosts::add_policy, *};
-use crate::request::{Description, Requester};
+use crate::{
+    refusal::RefusalKind,
+    request::{Description, Requester},
+};
 
 #[test]
 fn name_keeps_both_addresses_across_agent_restart_and_reboot() {
@@ -27,13 +30,52 @@ fn name_keeps_both_addresses_across_agent_restart_and_reboot() {
     assert_eq!(ips(&start(&mut lab, json!({"name": "web"}))), web);
 }
 
+/// The old endpoint still exists, because the node has not handled any event since its start.
+#[test]
+fn request_directly_after_a_reboot_gets_what_the_old_endpoint_had() {
+    let fixed = [
+        json!({"addresses": ["10.44.0.10"]}),
+        json!({"addresses": ["fd00:44::10"]}),
+        json!({"mac": "02:00:00:00:00:10"}),
+        json!({"ports": [{"host_port": 8080, "container_port": 80}]}),
+    ];
+    for mut fields in fixed {
+        fields["name"] = json!("web");
+        let mut lab = lab_with_subnets();
+        start(&mut lab, fields.clone());
+
+        fields["name"] = json!("rival");
+        let refusal = lab.ask(2, attach(fields.clone())).unwrap().unwrap_err();
+        assert_eq!(refusal.kind, RefusalKind::Conflict, "{fields}: {refusal}");
+
+        // Give the new container another sandbox than the old one had.
+        fields["name"] = json!("web");
+        fields["labels"] = json!({"boot": "2"});
+        let mut lab = reboot(lab);
+        start(&mut lab, fields);
+        assert_eq!(lab.attached(), [("web".into(), EndpointState::Attached)]);
+    }
+}
+
+#[test]
+fn docker_reserves_its_fixed_address_directly_after_a_reboot() {
+    let mut lab = lab_with_subnets();
+    let old = start(&mut lab, json!({"name": "web", "addresses": ["10.44.0.10"]}));
+    let ip: IpAddr = "10.44.0.10".parse().unwrap();
+
+    let request =
+        Request::Reserve { network: old.network, ask: Ask::Fixed(ip), requesters: Vec::new() };
+    let answer = reboot(lab).ask(4, request);
+
+    assert_matches!(answer, Some(Ok(Answer::Reservation(reserved))) if reserved.ip == ip);
+}
+
 #[test]
 fn name_keeps_its_addresses_across_a_reboot_on_a_full_disk() {
     let mut lab = lab();
     let web = ips(&start(&mut lab, json!({"name": "web"})));
 
-    let rebooted = LocalState { boot: Some("earlier".into()), ..lab.disk };
-    let mut lab = Lab::restore(rebooted, [].into(), [].into());
+    let mut lab = reboot(lab);
     lab.disk_is_full = true;
     lab.tick_after(2);
     lab.publish(Vec::new());
@@ -263,6 +305,22 @@ fn lab() -> Lab {
     let mut lab = Lab::new();
     let request = serde_json::from_value(json!({"name": "app", "ipv6": true})).unwrap();
     lab.ask(1, Request::CreateNetwork(request)).unwrap().unwrap();
+    lab
+}
+
+fn lab_with_subnets() -> Lab {
+    let mut lab = Lab::new();
+    let network = json!({"name": "app", "subnets": ["10.44.0.0/24", "fd00:44::/64"]});
+    lab.ask(1, Request::CreateNetwork(serde_json::from_value(network).unwrap())).unwrap().unwrap();
+    lab
+}
+
+/// Returns the node after a reboot, before its first event.
+fn reboot(lab: Lab) -> Lab {
+    let rebooted = LocalState { boot: Some("earlier".into()), ..lab.disk };
+    let mut lab = Lab::restore(rebooted, [].into(), [].into());
+    // A real agent has another seed at each start, so it never repeats an endpoint's ID.
+    lab.node.random = StdRng::from_seed([99; 32]);
     lab
 }
 

@@ -393,9 +393,9 @@ impl Cluster {
         // node has been removed, the VIP must stay allocated.
         for service in self.services(network) {
             let lease = service.definition().and_then(|definition| definition.lease);
-            let owner = lease.map(|lease| (lease.node, lease.id));
-            view.endpoints.extend(service.vips.iter().zip(owner).map(|(ip, owner)| (*ip, owner)));
-            if owner.is_some_and(|(node, _)| view.revoked.contains(&node)) {
+            let Some(lease) = lease else { continue };
+            view.endpoints.extend(service.vips.iter().map(|ip| (*ip, (lease.node, lease.id))));
+            if view.revoked.contains(&lease.node) {
                 view.kept.extend(service.vips);
             }
         }

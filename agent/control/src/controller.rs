@@ -19,6 +19,7 @@ mod exits;
 mod health;
 mod withdrawals;
 mod dry_run;
+mod waived_vips;
 mod cluster_cache;
 mod endpoint_lifecycle;
 mod exposure;

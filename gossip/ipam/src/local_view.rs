@@ -335,7 +335,7 @@ impl<'a> LocalView<'a> {
         addresses.collect_tree()
     }
 
-    fn is_endpoint_of(&self, node: NodeId, ip: IpAddr) -> bool {
+    pub(crate) fn is_endpoint_of(&self, node: NodeId, ip: IpAddr) -> bool {
         self.view.endpoints.get(&ip).is_some_and(|&(of, _)| of == node)
     }
 

@@ -274,6 +274,26 @@ impl Ipam {
         usage::of(&self.network, &self.state, &clock, family)
     }
 
+    /// Returns whether the block owners would delegate a further fixed address, besides those that
+    /// this node awaits or holds without a published endpoint.
+    pub fn may_request_address(&self, view: &View<'_>) -> bool {
+        let local = local_view(&self.network, view, &self.state);
+        [Family::V4, Family::V6].into_iter().all(|family| {
+            let budget = local.address_budget(&self.state, family);
+            budget.unused + budget.awaited < budget.limit
+        })
+    }
+
+    /// Returns the unused addresses that dynamic requests on this node can get, now or from
+    /// reachable peers. An IPv6 subnet has millions, so take only as many as needed.
+    pub fn obtainable<'a>(
+        &'a self,
+        family: Family,
+        view: &'a View<'a>,
+    ) -> impl Iterator<Item = IpAddr> {
+        usage::obtainable(local_view(&self.network, view, &self.state), &self.state, family)
+    }
+
     pub fn network(&self) -> &Arc<Network> {
         &self.network
     }

@@ -1,8 +1,12 @@
 //! Address usage counts, derived from a node's state for status reports and allocation errors.
 
-use weft_model::{CollectTree as _, Family, Network, Unit};
+use std::net::IpAddr;
 
-use crate::{Layout, State, View, demand, local_view::LocalView, state::Clock};
+use weft_model::{BlockIndex, CollectTree as _, Family, Network, Unit};
+
+use crate::{
+    Layout, State, View, demand, local_view::LocalView, singles::MAX_SMALL_CLUSTER, state::Clock,
+};
 
 /// A node's address usage for one family of a network. `owned` is the sum of `leased`,
 /// `quarantined`, `free` and `set_aside`.
@@ -42,4 +46,39 @@ pub(crate) fn of(network: &Network, own: &State, clock: &Clock<'_>, family: Fami
     let owned = held.len();
     let set_aside = owned - leased - quarantined - free;
     Usage { blocks: own.blocks(family).count(), owned, leased, quarantined, free, set_aside }
+}
+
+/// Returns the unused dynamic addresses in the blocks that this node holds or can draw on.
+pub(crate) fn obtainable<'a>(
+    local: LocalView<'a>,
+    own: &'a State,
+    family: Family,
+) -> impl Iterator<Item = IpAddr> {
+    let block_count = local.layout.blocks(family).map_or(0, |blocks| blocks.count());
+    (0..block_count)
+        .filter(move |&index| is_block_obtainable(&local, own, family, index))
+        .flat_map(move |index| local.layout.usable_in(family, index))
+        .filter(move |ip| !local.view.endpoints.contains_key(ip) && !own.leases.contains_key(ip))
+}
+
+/// Returns whether this node can get the unused addresses of a block.
+fn is_block_obtainable(
+    local: &LocalView<'_>,
+    own: &State,
+    family: Family,
+    index: BlockIndex,
+) -> bool {
+    let block = Unit::Block(family, index);
+    let holder = local.outstanding(block).map(|loan| loan.to);
+    if holder == Some(own.node) || own.holds.held.contains_key(&block) {
+        return true;
+    }
+    if !local.has_reachable_owner(block) {
+        return false;
+    }
+    let Some(peer) = holder else { return true };
+
+    // A peer gives up only an empty block, or in a large cluster single addresses.
+    let is_empty = !local.layout.usable_in(family, index).any(|ip| local.is_endpoint_of(peer, ip));
+    local.is_reachable(peer) && (is_empty || local.view.nodes > MAX_SMALL_CLUSTER)
 }

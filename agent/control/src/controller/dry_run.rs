@@ -12,13 +12,14 @@ use super::{
     event::{Effect, Event, KernelResult, KernelWork, Now},
     outputs::Mode,
     store::Changes,
+    waived_vips::WaivedVips,
 };
 use crate::{
     addresses::nat_addresses::NatSettings,
     apply::{Batch, Change},
     cluster::Cluster,
     refusal::Refusal,
-    request::{Answer, Request, RequestId, Vip},
+    request::{Answer, Request, RequestId},
     state::LocalState,
 };
 
@@ -38,20 +39,11 @@ pub struct DryRun {
     core: Controller,
     now: Now,
     requests: u64,
+    waived: WaivedVips,
 }
 
 /// Performs the kernel operations that only inspect the host, and returns `None` for all others.
 type Inspect<'a> = &'a dyn Fn(KernelWork) -> Option<KernelResult>;
-
-/// Returns `change` without its request for a VIP, if it has one.
-fn without_vip(mut change: Change) -> Change {
-    match &mut change {
-        Change::CreateService(service) => service.vip = Vip::None,
-        Change::UpdateService { update, .. } => update.vip = None,
-        _ => {}
-    }
-    change
-}
 
 impl Controller {
     /// Copies the state for a [`DryRun`].
@@ -90,7 +82,7 @@ impl DryRun {
         core.host = host;
         core.store.changes = Changes::all();
         core.outputs.mode = Mode::RecordsOnly;
-        Self { core, now, requests: 0 }
+        Self { core, now, requests: 0, waived: WaivedVips::default() }
     }
 
     /// Applies the first of `changes` to the copy, together with the following ones that fit in the
@@ -117,7 +109,8 @@ impl DryRun {
         }
 
         if self.may_have_peers() {
-            self.core.waive_awaited_vips();
+            // The batch stops before a change that does not fit, which then fails on its own.
+            let _ = self.core.waive_awaited_vips(&mut self.waived);
             if let Some(answer) = self.step(Event::Tick, inspect) {
                 return Some(answer);
             }
@@ -127,22 +120,23 @@ impl DryRun {
         self.step(Event::Tick, inspect)
     }
 
-    /// Applies `change` to the copy. A VIP that another host must delegate counts as available.
+    /// Applies `change` to the copy. A VIP that another host must delegate counts as available while
+    /// the subnet has room for it.
     ///
     /// # Errors
     ///
     /// Fails if the real controller would refuse the change.
     pub fn change(&mut self, change: Change, inspect: Inspect<'_>) -> Result<(), Refusal> {
-        if let Some(outcome) = self.request(change.clone(), inspect) {
+        if let Some(outcome) = self.request(change, inspect) {
             return outcome;
         }
 
         // The request is waiting, possibly for a peer to delegate a VIP. No peer can respond to the
-        // copy, so cancel the request and repeat it without the VIP, to run the remaining checks.
+        // copy, so let the request do without the VIP, to run the remaining checks.
         if self.may_have_peers() {
-            self.step(Event::Cancelled(RequestId(self.requests)), inspect);
-            if let Some(outcome) = self.request(without_vip(change), inspect) {
-                return outcome;
+            self.core.waive_awaited_vips(&mut self.waived)?;
+            if let Some(answer) = self.step(Event::Tick, inspect) {
+                return answer.map(drop);
             }
         }
 

@@ -41,6 +41,21 @@ pub(crate) struct Pending {
     since: Duration,
 }
 
+impl Pending {
+    /// Returns the request's changes to services, each with the id under which it leases VIPs.
+    pub(super) fn service_orders(&mut self) -> Vec<(EndpointId, &mut ServiceOrder)> {
+        match &mut self.what {
+            PendingRequest::Service(order) => vec![(self.id, order.as_mut())],
+            PendingRequest::Services(orders) => {
+                orders.iter_mut().map(|batched| (batched.lease, &mut batched.order)).collect()
+            }
+            PendingRequest::Attach(_)
+            | PendingRequest::Reserve { .. }
+            | PendingRequest::Ports { .. } => Vec::new(),
+        }
+    }
+}
+
 /// The local endpoint that has the name which a request asks for.
 #[derive(Clone, Copy, Debug)]
 struct NameHolder {
@@ -200,17 +215,6 @@ impl Controller {
             PendingRequest::Services(orders) => self.release_spare_vips(orders),
             _ => self.release(None, pending.id),
         }
-    }
-
-    /// Lets the pending batches of services do without the VIPs for which they wait.
-    pub(super) fn waive_awaited_vips(&mut self) {
-        let mut requests = mem::take(&mut self.requests.pending);
-        for pending in &mut requests {
-            if let PendingRequest::Services(orders) = &mut pending.what {
-                orders.iter_mut().for_each(|order| self.waive_vip_if_awaited(order));
-            }
-        }
-        self.requests.pending = requests;
     }
 
     /// Stores the result of a host port scan for the pending request `id`.

@@ -4,6 +4,10 @@
 //! A change may have to wait for a port scan or for the delegation of a VIP. A batch first waits
 //! for everything that its changes need, with one scan and one request to the block owners. It
 //! then makes the changes in a single step, so a cancelled batch has changed nothing.
+//!
+//! The block owners count a VIP as unused until its service is published, and limit each node's
+//! unused addresses. A batch that reaches this allowance would wait for itself. It therefore makes
+//! only its leading changes, and the client sends the rest again.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -22,9 +26,9 @@ use crate::{
 };
 
 /// The expected result of a change that creates or updates a service.
-struct Preview {
-    network: Arc<Network>,
-    change: Change,
+pub(super) struct Preview {
+    pub(super) network: Arc<Network>,
+    pub(super) change: Change,
     new_ports: Vec<HostPort>,
 }
 
@@ -81,20 +85,40 @@ impl Controller {
         // Continue after a VIP that must be delegated, so that the block owners see the whole
         // demand at once.
         let mut first_wait = None;
-        for (batched, preview) in orders.iter().zip(previews) {
-            match self.lease_vips(batched.lease, preview) {
+        for (batched, mut preview) in orders.iter().zip(previews) {
+            match self.lease_vips(batched.lease, &mut preview) {
                 Ok(()) => {}
-                Err(wait @ WaitReason::Waits { timeout, .. }) if waited < timeout => {
+                Err(wait @ WaitReason::Waits { timeout, .. })
+                    if waited < timeout && !self.is_denied_addresses(&preview.network) =>
+                {
                     first_wait.get_or_insert(wait);
                 }
                 Err(_) => break,
+            }
+
+            // The owners delegate fixed addresses in their own order, so asking for more than the
+            // allowance could leave the first change without its VIP.
+            let is_fixed = matches!(preview.change.vip, Vip::Addresses(_));
+            if first_wait.is_some() && is_fixed && !self.may_request_address(&preview.network) {
+                break;
             }
         }
         first_wait.map_or(Ok(()), Err)
     }
 
+    /// Returns whether the block owners deny this node's request, because it holds too many unused
+    /// addresses.
+    fn is_denied_addresses(&self, network: &Network) -> bool {
+        self.cache.cluster.refused(network).contains_key(&self.config.host.me)
+    }
+
+    fn may_request_address(&self, network: &Network) -> bool {
+        let view = self.cache.cluster.space_view(network.id);
+        self.spaces.of(network.id).is_some_and(|machine| machine.may_request_address(&view))
+    }
+
     /// Returns the result of `order`, or `None` if it removes a service or is invalid.
-    fn preview(&self, order: &ServiceOrder) -> Option<Preview> {
+    pub(super) fn preview(&self, order: &ServiceOrder) -> Option<Preview> {
         let network = self.network_of(&order.name(), order).ok()?;
         let order = &self.bind_order(&network, order).ok()?;
         let current = self.current(&ServiceKey { network: network.id, name: order.name().service });
@@ -106,9 +130,13 @@ impl Controller {
         Some(Preview { network, change, new_ports })
     }
 
-    fn lease_vips(&mut self, lease: EndpointId, preview: Preview) -> Result<(), WaitReason> {
-        let Change { mut service, vip } = preview.change;
-        self.allocate_vips(lease, &vip, &preview.network, &mut service)
+    pub(super) fn lease_vips(
+        &mut self,
+        lease: EndpointId,
+        preview: &mut Preview,
+    ) -> Result<(), WaitReason> {
+        let Change { service, vip } = &mut preview.change;
+        self.allocate_vips(lease, vip, &preview.network, service)
     }
 
     /// Releases the VIPs that were leased or requested for `orders`, and that no service has got.
@@ -117,17 +145,6 @@ impl Controller {
             if !self.state().services.vips.contains_key(lease) {
                 self.release(None, *lease);
             }
-        }
-    }
-
-    /// Removes the request for a VIP from a change that is waiting for one.
-    pub(super) fn waive_vip_if_awaited(&mut self, batched: &mut BatchedOrder) {
-        let Some(preview) = self.preview(&batched.order) else { return };
-        let Err(WaitReason::Waits { .. }) = self.lease_vips(batched.lease, preview) else { return };
-        match &mut batched.order {
-            ServiceOrder::Create(service) => service.vip = Vip::None,
-            ServiceOrder::Update { update, .. } => update.vip = None,
-            _ => {}
         }
     }
 }

@@ -120,8 +120,8 @@ impl DryRun {
         self.step(Event::Tick, inspect)
     }
 
-    /// Applies `change` to the copy. A VIP that another host must delegate counts as available while
-    /// the subnet has room for it.
+    /// Applies `change` to the copy. A VIP that another host must delegate counts as available
+    /// while the subnet has room for it.
     ///
     /// # Errors
     ///

@@ -39,7 +39,7 @@ struct WaitingOrder<'a> {
 
 impl Controller {
     /// Lets the pending changes to services do without the VIPs for which they wait, and adds those
-    /// to `waived`. Fails at the first change that no longer fits in its subnet, which keeps waiting.
+    /// to `waived`. Fails at the first change that does not fit in its subnet, which keeps waiting.
     pub(super) fn waive_awaited_vips(&mut self, waived: &mut WaivedVips) -> Result<(), Refusal> {
         let mut requests = mem::take(&mut self.requests.pending);
 

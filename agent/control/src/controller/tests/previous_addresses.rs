@@ -33,13 +33,14 @@ fn name_keeps_both_addresses_across_agent_restart_and_reboot() {
 /// The old endpoint still exists, because the node has not handled any event since its start.
 #[test]
 fn request_directly_after_a_reboot_gets_what_the_old_endpoint_had() {
-    let fixed = [
-        json!({"addresses": ["10.44.0.10"]}),
-        json!({"addresses": ["fd00:44::10"]}),
-        json!({"mac": "02:00:00:00:00:10"}),
-        json!({"ports": [{"host_port": 8080, "container_port": 80}]}),
-    ];
-    for mut fields in fixed {
+    // A request with the old name also waits for its previous dynamic addresses. Use a new name
+    // where that would hide a refusal.
+    for (new_name, mut fields) in [
+        ("web", json!({"addresses": ["10.44.0.10"]})),
+        ("new", json!({"addresses": ["fd00:44::10"]})),
+        ("new", json!({"mac": "02:00:00:00:00:10"})),
+        ("new", json!({"ports": [{"host_port": 8080, "container_port": 80}]})),
+    ] {
         fields["name"] = json!("web");
         let mut lab = lab_with_subnets();
         start(&mut lab, fields.clone());
@@ -48,12 +49,12 @@ fn request_directly_after_a_reboot_gets_what_the_old_endpoint_had() {
         let refusal = lab.ask(2, attach(fields.clone())).unwrap().unwrap_err();
         assert_eq!(refusal.kind, RefusalKind::Conflict, "{fields}: {refusal}");
 
-        // Give the new container another sandbox than the old one had.
-        fields["name"] = json!("web");
+        // The label gives the new container another sandbox than the old one had.
+        fields["name"] = json!(new_name);
         fields["labels"] = json!({"boot": "2"});
         let mut lab = reboot(lab);
         start(&mut lab, fields);
-        assert_eq!(lab.attached(), [("web".into(), EndpointState::Attached)]);
+        assert_eq!(lab.attached(), [(new_name.into(), EndpointState::Attached)]);
     }
 }
 

@@ -351,8 +351,10 @@ fn awaited(
     with_unreachable: bool,
 ) -> BTreeSet<NodeId> {
     let acknowledges = |node: &NodeId| {
-        let drained = cluster.member(*node).and_then(|member| member.drained.get(&network));
-        drained.is_some_and(|drained| drained.contains(&endpoint))
+        let Some(member) = cluster.member(*node) else { return false };
+        // A stopped agent's ack stays valid, because its kernel does not change.
+        let is_superseded = member.may_predate_restart && cluster.agent(*node).is_running();
+        !is_superseded && member.drained.get(&network).is_some_and(|acks| acks.contains(&endpoint))
     };
     let carriers = cluster.carriers(network).into_iter();
     carriers
@@ -499,6 +501,8 @@ mod tests {
         assert_eq!(waits(silent), BTreeSet::from([node_id(1)]));
         let restarted = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
         assert_eq!(awaited(&restarted.build(), app.id, web, true), [node_id(1), node_id(3)].into());
+        let rebooted = acked(start(), 2).change(2, |member| member.may_predate_restart = true);
+        assert_eq!(waits(rebooted), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
         let published = acked(start(), 2).change(2, |member| publish(member, &app));
         assert_eq!(waits(published), BTreeSet::from([node_id(1), node_id(3), node_id(4)]));
         assert!(waits([1, 2, 3].into_iter().fold(start(), acked)).is_empty());

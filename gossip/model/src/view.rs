@@ -83,6 +83,9 @@ pub struct Member {
     /// Whether a write has arrived ahead of an earlier one. Until the earlier one follows, any
     /// record may be older than the others, or one that the member has deleted.
     pub is_missing_writes: bool,
+    /// Whether the records are not known to come from the member's current incarnation. Its host may
+    /// have rebooted since it wrote them.
+    pub may_predate_restart: bool,
     /// The number of records with unrecognised keys, typically written by a newer version.
     pub unknown_keys: usize,
     /// The number of records whose values failed to decode.
@@ -149,6 +152,7 @@ impl Member {
             drained: BTreeMap::new(),
             policies: BTreeMap::new(),
             is_missing_writes: false,
+            may_predate_restart: false,
             unknown_keys: 0,
             undecodable: 0,
         };
@@ -165,6 +169,11 @@ impl Member {
     /// Returns whether the member publishes a definition, a tombstone or endpoints for `network`.
     pub fn is_in(&self, network: NetworkId) -> bool {
         self.networks.contains_key(&network) || self.endpoints.contains_key(&network)
+    }
+
+    /// Returns whether the records are complete, and come from the agent that is running now.
+    pub fn has_current_records(&self) -> bool {
+        !self.is_missing_writes && !self.may_predate_restart
     }
 
     /// Returns whether the member has announced a graceful shutdown.

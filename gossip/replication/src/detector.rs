@@ -1,13 +1,17 @@
 //! Failure detection. Turns received packets, relayed heartbeats and host probes into the liveness
 //! of each member in the cluster view.
 
+mod incarnation;
+
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     mem,
     time::{Duration, Instant},
 };
 
 use weft_model::NodeId;
+
+use self::incarnation::RunningIncarnation;
 
 /// Failure detector that classifies each peer's host as alive or suspect, and its agent as running
 /// or not.
@@ -25,6 +29,8 @@ pub(crate) struct Detector {
     peers: BTreeMap<NodeId, Peer>,
     /// Time at which the next call to [`tick`](Self::tick) is expected.
     due: Instant,
+    /// The running peers whose [`incarnation`](Self::incarnation) has changed.
+    incarnation_changes: BTreeSet<NodeId>,
 }
 
 /// Intervals and timeouts of the failure detector.
@@ -67,6 +73,7 @@ struct Peer {
     /// The first heartbeat reported since the agent timed out, which is the baseline for detecting
     /// recovery.
     baseline: Option<Beat>,
+    incarnation: RunningIncarnation,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -85,8 +92,15 @@ enum State {
 
 impl Peer {
     fn new(state: State, now: Instant) -> Self {
-        let reports = Reports::default();
-        Self { last_seen: now, last_heard: now, last_direct: now, reports, state, baseline: None }
+        Self {
+            last_seen: now,
+            last_heard: now,
+            last_direct: now,
+            reports: Reports::default(),
+            state,
+            baseline: None,
+            incarnation: RunningIncarnation::Unknown,
+        }
     }
 
     fn is_running(&self) -> bool {
@@ -141,7 +155,13 @@ impl Peer {
         if incarnation != baseline_incarnation || count < baseline_count + REVIVING_BEATS {
             return false;
         }
+        self.incarnation = RunningIncarnation::Confirmed(incarnation);
         self.hear(now)
+    }
+
+    /// Sets the running incarnation. Returns whether its confirmed number has changed.
+    fn set_incarnation(&mut self, incarnation: RunningIncarnation) -> bool {
+        mem::replace(&mut self.incarnation, incarnation).number() != incarnation.number()
     }
 
     /// Returns the time from which the peer's timeout is measured, or `None` for a suspect. Probe
@@ -170,7 +190,7 @@ struct Reports {
 
 impl Detector {
     pub(crate) fn new(timing: DetectorTiming, now: Instant) -> Self {
-        Self { timing, peers: BTreeMap::new(), due: now }
+        Self { timing, peers: BTreeMap::new(), due: now, incarnation_changes: BTreeSet::new() }
     }
 
     /// Records a packet received directly from `node`. Returns `true` if its agent did not count
@@ -179,6 +199,27 @@ impl Detector {
         let peer = self.peers.entry(node).or_insert_with(|| Peer::new(State::Unseen, now));
         peer.last_direct = now;
         peer.hear(now)
+    }
+
+    /// Records the incarnation `number` of a message that `node` has sent itself, or `None` if the
+    /// message shows that its agent has restarted and publishes nothing yet.
+    pub(crate) fn record_incarnation(&mut self, node: NodeId, number: Option<u64>) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let incarnation = number.map_or(RunningIncarnation::Unknown, RunningIncarnation::Confirmed);
+        if peer.set_incarnation(incarnation) {
+            self.incarnation_changes.insert(node);
+        }
+    }
+
+    /// Returns the number of the incarnation that runs on `node`, if it is known.
+    pub(crate) fn incarnation(&self, node: NodeId) -> Option<u64> {
+        self.peers.get(&node)?.incarnation.number()
+    }
+
+    /// Returns the peers whose incarnation has changed since the last call. A change that comes with
+    /// a timeout or a revival is not listed.
+    pub(crate) fn take_incarnation_changes(&mut self) -> BTreeSet<NodeId> {
+        mem::take(&mut self.incarnation_changes)
     }
 
     /// Records a probe response from the host of `node`. Returns `true` if it revives a suspect.
@@ -219,6 +260,8 @@ impl Detector {
         if by == node {
             // A node's own report overrides all indirect reports.
             peer.reports = Reports { highest: beat, by: None, confirmed: beat, renewed: Some(now) };
+            let (number, _) = beat;
+            self.record_incarnation(node, Some(number));
             return false;
         }
 
@@ -233,6 +276,10 @@ impl Detector {
 
         if peer.is_running() {
             peer.credit_beats(before, newest, self.timing.beat, now);
+            let incarnation = peer.incarnation.after_relayed(newest);
+            if peer.set_incarnation(incarnation) {
+                self.incarnation_changes.insert(node);
+            }
             return false;
         }
         peer.revive_if_beating(newest, now)
@@ -356,6 +403,7 @@ impl Detector {
         let mut result = TickResult { stalled: late > stall, ..TickResult::default() };
         for node in self.silent(suspect_after, now).collect::<Vec<_>>() {
             let Some(peer) = self.peers.get_mut(&node) else { continue };
+            peer.incarnation = RunningIncarnation::Unknown;
             if peer.last_seen + suspect_after <= now {
                 peer.state = State::Suspect;
                 result.suspects.push(node);
@@ -480,6 +528,27 @@ mod tests {
         }
         assert!((74..90).any(|beat| [2, 3].into_iter().any(|by| clock.report(1, by, beat))));
         assert!(clock.detector.is_alive(node(1)));
+    }
+
+    #[test]
+    fn returning_peer_has_no_incarnation_until_heartbeats_advance() {
+        let mut clock = Clock::new();
+        clock.hear([1]);
+        clock.report(1, 1, 1);
+        assert_eq!(clock.detector.incarnation(node(1)), Some(1));
+
+        clock.run(Duration::from_secs(4), |_, _| {});
+        clock.hear([1]);
+        clock.detector.take_incarnation_changes();
+
+        // The first of these may be the last heartbeats from before a reboot.
+        for (beat, expected) in [(70, None), (73, None), (74, Some(1))] {
+            for by in [2, 3] {
+                clock.report(1, by, beat);
+            }
+            assert_eq!(clock.detector.incarnation(node(1)), expected, "heartbeat {beat}");
+        }
+        assert_eq!(clock.detector.take_incarnation_changes(), BTreeSet::from([node(1)]));
     }
 
     #[test]

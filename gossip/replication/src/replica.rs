@@ -31,7 +31,8 @@ pub(crate) struct Replica {
 /// Result of applying received values to the replica.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct ApplyResult {
-    /// Whether the node's records changed, or became complete or incomplete.
+    /// Whether the node's records or their incarnation changed, or they became complete or
+    /// incomplete.
     pub(crate) changed: bool,
     /// Number of values rejected because of a missing or invalid signature. Values that cannot be
     /// verified yet are not counted.
@@ -174,6 +175,11 @@ impl Replica {
 
     pub(crate) fn records(&self, node: NodeId) -> impl Iterator<Item = (Key, &Record)> {
         self.nodes.get(&node).into_iter().flat_map(NodeRecords::records)
+    }
+
+    /// Returns the number of the latest incarnation of `node` from which a write has arrived.
+    pub(crate) fn incarnation(&self, node: NodeId) -> Option<u64> {
+        self.nodes.get(&node).map(NodeRecords::incarnation)
     }
 
     /// Returns whether the newest write of `node` shows that an earlier one has not arrived.

@@ -29,6 +29,7 @@ use crate::{
     replica::Replica,
     statement::Statements,
     sync::Value,
+    table::{incarnation_of, peek},
     view::{assemble, replace_member},
 };
 
@@ -344,6 +345,12 @@ impl Replicator {
 
     /// Stores the records that their writer `from` has pushed, and sends an ack if it requests one.
     fn receive_push(&mut self, from: NodeId, push: Push, now: Instant) {
+        if self.detector.incarnation(from).is_none()
+            && let Some((_, text)) = push.records.last()
+        {
+            self.detector.record_incarnation(from, Some(incarnation_of(peek(text).ver)));
+        }
+
         let old_address = self.replica.address(from);
         for (key, text) in push.records {
             let value = Value { key: key.into(), text, version: 0, tombstone: false };
@@ -456,6 +463,8 @@ impl Replicator {
     /// Rebuilds the members that are marked dirty. The view is updated in place, unless the caller
     /// still holds a clone of it.
     fn refresh_view(&mut self, now: Instant) {
+        self.view.dirty.extend(self.detector.take_incarnation_changes());
+
         let View { current, removed, successors, listed, blocked, .. } = &self.view;
         let has_same_lists = *removed == current.removed
             && *successors == current.successors
@@ -494,7 +503,16 @@ impl Replicator {
             return None;
         }
         let is_alive = is_own || self.detector.is_alive(node);
-        Some(assemble(node, is_alive, &self.replica))
+        let may_predate_restart = !is_own && !self.has_running_incarnation(node);
+        Some(Member { may_predate_restart, ..assemble(node, is_alive, &self.replica) })
+    }
+
+    /// Returns whether the replica has writes from the incarnation that is running on `node`.
+    fn has_running_incarnation(&self, node: NodeId) -> bool {
+        match (self.replica.incarnation(node), self.detector.incarnation(node)) {
+            (Some(stored), Some(running)) => stored >= running,
+            (None, _) | (_, None) => false,
+        }
     }
 
     /// Updates the entry of `node` among the view's members. Returns whether the old entry differed

@@ -244,6 +244,7 @@ impl StoredPeer {
             drained: BTreeMap::new(),
             policies: keyed(self.policies, |policy| policy.name.clone()),
             is_missing_writes: false,
+            may_predate_restart: false,
             unknown_keys: 0,
             undecodable: 0,
         }

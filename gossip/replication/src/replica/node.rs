@@ -221,14 +221,16 @@ impl NodeRecords {
             self.key = Some(self.verify(&value, signer)?);
         }
 
-        if incarnation > self.number {
+        let is_new_incarnation = incarnation > self.number;
+        if is_new_incarnation {
             self.begin(incarnation);
         }
         if header.ver > self.newest.ver {
             self.newest = header;
         }
         self.refetch = RefetchState { progress: true, count: 0 };
-        Ok((header.ver, self.set(value, header, now)))
+        let has_changed = self.set(value, header, now);
+        Ok((header.ver, has_changed || is_new_incarnation))
     }
 
     /// Verifies the signature of `value` and returns the writer's public key.
@@ -350,6 +352,10 @@ impl NodeRecords {
         let has_dropped = self.entries.values().any(|entry| entry.version == 0)
             && self.retain(|_, entry| entry.version > 0);
         has_dropped || was_missing_writes
+    }
+
+    pub(super) fn incarnation(&self) -> u64 {
+        self.number
     }
 
     pub(super) fn is_missing_writes(&self) -> bool {

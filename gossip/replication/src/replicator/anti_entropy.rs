@@ -70,6 +70,10 @@ impl Replicator {
         // is waiting for its own records, so send those first.
         let awaits_own_records =
             groups.contain(from) && !digest.iter().any(|summary| summary.incarnation.node == from);
+        if awaits_own_records {
+            self.detector.record_incarnation(from, None);
+        }
+
         let room = ANSWER_BYTES.saturating_sub(ours.len() * SUMMARY_BYTES).min(DELTA_BYTES);
         let delta = self.delta(groups, digest, awaits_own_records.then_some(from), room);
         let answer = Sync::SynAck { groups, digest: ours, delta };

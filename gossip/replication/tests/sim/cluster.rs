@@ -352,7 +352,7 @@ impl Cluster {
                 .members
                 .iter()
                 .filter(|(_, member)| member.liveness == Liveness::Alive)
-                .map(|(id, member)| (*id, Arc::clone(member)))
+                .map(|(id, member)| (*id, with_confirmed_incarnation(member)))
                 .collect();
             if alive == expected {
                 return None;
@@ -365,6 +365,15 @@ impl Cluster {
             ))
         })
     }
+}
+
+/// Leaves a member's incarnation out of a comparison, because relayed heartbeats confirm it later
+/// than its records arrive.
+fn with_confirmed_incarnation(member: &Arc<Member>) -> Arc<Member> {
+    if !member.may_predate_restart {
+        return Arc::clone(member);
+    }
+    Arc::new(Member { may_predate_restart: false, ..Member::clone(member) })
 }
 
 fn expected_member(n: u16, records: &BTreeMap<Key, Record>) -> Member {
@@ -383,6 +392,7 @@ fn expected_member(n: u16, records: &BTreeMap<Key, Record>) -> Member {
         drained: BTreeMap::new(),
         policies: BTreeMap::new(),
         is_missing_writes: false,
+        may_predate_restart: false,
         unknown_keys: 0,
         undecodable: 0,
     };

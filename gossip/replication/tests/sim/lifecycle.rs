@@ -83,6 +83,60 @@ fn restart_supersedes_previous_incarnation() {
 }
 
 #[test]
+fn records_from_before_a_reboot_are_never_current() {
+    let is_current = |cluster: &Cluster| cluster.view(1).members[&node(3)].has_current_records();
+
+    // The shorter outage ends before any node is suspect.
+    for outage in [Duration::from_millis(100), Duration::from_secs(5)] {
+        let mut cluster = Cluster::of(3, 1);
+        cluster.run(Duration::from_secs(1));
+        assert!(is_current(&cluster));
+
+        // Only node 2 receives the last write before the reboot.
+        cluster.network.isolate([address(1)]);
+        let (key, record) = endpoint(1, 7, 1);
+        cluster.publish(3, vec![(key, Some(record))]);
+        cluster.run(Duration::from_millis(100));
+        cluster.crash(3);
+        cluster.run(outage);
+
+        // Node 3 returns. It gets no response, so it publishes nothing, and node 2 relays that write.
+        cluster.network.heal();
+        cluster.cut(2, 3);
+        cluster.network.cut(address(1), address(3));
+        cluster.start(3, [(Key::Node, node_record(3))].into());
+        cluster.run(Duration::from_millis(100));
+        cluster.until(Duration::from_secs(10), |cluster| {
+            assert!(!is_current(cluster), "after {outage:?}");
+            let view = cluster.view(1);
+            let is_relayed = view.agent(node(3)).is_running() && has_endpoint(&view, 3, 1, 7);
+            (!is_relayed).then(|| format!("{view:?}"))
+        });
+
+        cluster.network.heal();
+        cluster.until(Duration::from_secs(10), |cluster| {
+            (!is_current(cluster)).then(|| format!("{:?}", cluster.view(1)))
+        });
+        assert!(!has_endpoint(&cluster.view(1), 3, 1, 7));
+    }
+}
+
+#[test]
+fn relayed_restart_with_the_same_records_becomes_current() {
+    let mut cluster = Cluster::of(3, 1);
+    cluster.cut(1, 3);
+    let records = cluster.crash(3);
+    cluster.run(Duration::from_secs(5));
+
+    cluster.start(3, records);
+
+    cluster.until(Duration::from_secs(10), |cluster| {
+        let view = cluster.view(1);
+        (!view.members[&node(3)].has_current_records()).then(|| format!("{view:?}"))
+    });
+}
+
+#[test]
 fn deletion_converges_after_tombstone_expiry() {
     let mut cluster = Cluster::of(3, 5);
     let key = Key::Network(network(1));

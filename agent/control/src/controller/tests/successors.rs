@@ -173,31 +173,31 @@ fn returning_host_confirms_its_replica_with_an_ack() {
 }
 
 #[test]
-fn ack_counts_only_after_the_writes_that_it_has_overtaken() {
+fn ack_counts_only_among_current_records() {
     let returning: fn() -> Site = || Site::after_outage_of_h2("standby");
-    let ready_at_the_drain: fn() -> Site = || {
+    let ready_at_the_drain: fn() -> Site = Site::drained_with_ready_replica;
+
+    for start in [returning, ready_at_the_drain] {
+        check_outdated_records(start, |site| {
+            site.publish_on_h2(Key::Drained(site.app.id), &Record::Drained([site.web].into()));
+        });
+    }
+}
+
+#[test]
+fn probation_times_out_only_on_current_records() {
+    let ready_at_the_drain: fn() -> Site = Site::drained_with_ready_replica;
+    let late: fn() -> Site = || {
         let mut site = Site::new("none");
-        site.start_replica();
         site.drain();
+        site.start_replica();
         site
     };
 
-    for start in [returning, ready_at_the_drain] {
-        for is_replica_gone in [true, false] {
-            let mut site = start();
-            site.change_h2(|h2| h2.is_missing_writes = true);
-            site.publish_on_h2(Key::Drained(site.app.id), &Record::Drained([site.web].into()));
-            assert!(!site.is_withdrawn());
-
-            site.change_h2(|h2| {
-                h2.is_missing_writes = false;
-                if is_replica_gone {
-                    h2.endpoints.clear();
-                }
-            });
-            assert_eq!(site.keeps_serving(), is_replica_gone);
-            assert_eq!(site.is_withdrawn(), !is_replica_gone);
-        }
+    for start in [ready_at_the_drain, late] {
+        check_outdated_records(start, |site| {
+            site.lab.tick_after(60);
+        });
     }
 }
 
@@ -215,8 +215,10 @@ fn returning_host_needs_no_ack_after_30_seconds() {
 fn returning_host_with_doubtful_records_does_not_time_out() {
     let agent_stops_again: fn(&mut Site) = Site::stop_agent_of_h2;
     let writes_are_missing: fn(&mut Site) = |site| site.change_h2(|h2| h2.is_missing_writes = true);
+    let agent_is_starting: fn(&mut Site) =
+        |site| site.change_h2(|h2| h2.may_predate_restart = true);
 
-    for cast_doubt in [agent_stops_again, writes_are_missing] {
+    for cast_doubt in [agent_stops_again, writes_are_missing, agent_is_starting] {
         let mut site = Site::after_outage_of_h2("standby");
 
         cast_doubt(&mut site);
@@ -234,6 +236,7 @@ fn host_that_returns_without_its_agent_needs_no_ack_after_30_seconds() {
     site.drain();
 
     site.stop_agent_of_h2();
+    site.change_h2(|h2| h2.may_predate_restart = true);
     site.change_h2(|h2| h2.liveness = Liveness::Alive);
     site.lab.tick_after(30);
 
@@ -272,6 +275,32 @@ fn listed_replica_must_stay_healthy_for_30_seconds() {
     assert_eq!(site.listed_successors(), [site.replica.id].into());
 }
 
+/// Checks that `end_probation` withdraws nothing while the records of h2 are outdated, and that the
+/// current records then decide.
+fn check_outdated_records(start: fn() -> Site, end_probation: fn(&mut Site)) {
+    let writes_are_missing: fn(&mut Member) = |h2| h2.is_missing_writes = true;
+    let agent_has_restarted: fn(&mut Member) = |h2| h2.may_predate_restart = true;
+
+    for outdate in [writes_are_missing, agent_has_restarted] {
+        for is_replica_gone in [true, false] {
+            let mut site = start();
+            site.change_h2(outdate);
+            end_probation(&mut site);
+            assert!(!site.is_withdrawn());
+
+            site.change_h2(|h2| {
+                h2.is_missing_writes = false;
+                h2.may_predate_restart = false;
+                if is_replica_gone {
+                    h2.endpoints.clear();
+                }
+            });
+            assert_eq!(site.keeps_serving(), is_replica_gone);
+            assert_eq!(site.is_withdrawn(), !is_replica_gone);
+        }
+    }
+}
+
 /// The controller of h1, which has the backend `web`, and the records of h2.
 struct Site {
     lab: Lab,
@@ -297,6 +326,13 @@ impl Site {
 
         let mut site = Self { lab, app, web, replica };
         site.delegate_address();
+        site
+    }
+
+    fn drained_with_ready_replica() -> Self {
+        let mut site = Self::new("none");
+        site.start_replica();
+        site.drain();
         site
     }
 

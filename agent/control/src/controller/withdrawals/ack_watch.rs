@@ -3,7 +3,8 @@
 //!
 //! A new ack shows that the host's agent runs. Together with every write before it, it also shows
 //! which endpoints the host has now. Gossip can deliver the ack first, so it counts only once those
-//! writes have arrived too.
+//! writes have arrived too. Gossip can also relay an ack from before the host's reboot, so it counts
+//! only among the records of the current incarnation.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ impl AckWatch {
 
     /// Follows the host's current `records`, and returns whether they bring a new ack.
     pub(super) fn follow(&mut self, records: &Arc<Member>) -> bool {
-        if records.is_missing_writes {
+        if !records.has_current_records() {
             return false;
         }
 

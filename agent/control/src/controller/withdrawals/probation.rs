@@ -10,6 +10,9 @@
 //! when the drain begins therefore passes only when its host acknowledges the drain (the drain
 //! ack), or when enough time has passed to detect a failed host. The standby of a primary/standby
 //! service does not wait for the ack, because clients may already be writing to it.
+//!
+//! However its probation ends, a replica other than a standby passes only while its host's records
+//! are current. A write that has not arrived may be the one that removes the replica.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,6 +43,8 @@ pub(in crate::controller) struct Probation {
     now: Duration,
     terms: BTreeMap<Candidate, Term>,
     returning_hosts: ReturningHosts,
+    /// The candidates' hosts whose records are incomplete, or may predate a restart.
+    outdated_hosts: BTreeSet<NodeId>,
 }
 
 /// A ready replica that could replace a backend of this host, in a service or in the Docker API.
@@ -91,6 +96,7 @@ impl Probation {
             now: Duration::ZERO,
             terms: BTreeMap::new(),
             returning_hosts: ReturningHosts::default(),
+            outdated_hosts: BTreeSet::new(),
         }
     }
 
@@ -107,9 +113,14 @@ impl Probation {
         }
         terms.retain(|_, term| term.node != self.me);
 
+        self.outdated_hosts.clear();
         for (candidate, term) in &mut terms {
+            let records = &cluster.view.members[&term.node];
             if let Some(running) = self.terms.get(candidate) {
-                term.resume(running, &cluster.view.members[&term.node], now);
+                term.resume(running, records, now);
+            }
+            if !records.has_current_records() {
+                self.outdated_hosts.insert(term.node);
             }
         }
         self.terms = terms;
@@ -157,10 +168,11 @@ impl Probation {
     }
 
     /// Returns whether the candidate has passed its probation. The result is `false` while its
-    /// record may predate a reboot of its host, because the container may no longer exist.
+    /// record may be outdated, because the container may no longer exist.
     fn is_proven(&self, candidate: &Candidate) -> bool {
         let Some(term) = self.terms.get(candidate) else { return false };
         term.ends <= self.now
+            && (term.is_standby || !self.outdated_hosts.contains(&term.node))
             && !self.returning_hosts.may_have_lost(term.node, term.network, candidate.endpoint)
     }
 }

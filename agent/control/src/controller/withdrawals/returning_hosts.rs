@@ -79,12 +79,14 @@ impl Outage {
         }
     }
 
-    /// Holds the timeout back while writes are missing, or the agent has stopped again. That agent
-    /// may have started after a reboot, and ended before it published its records.
+    /// Holds the timeout back while writes are missing, or the agent has not published its records.
+    /// That includes an agent that has stopped again, because it may have started after a reboot,
+    /// and ended before it published them.
     fn follow_doubts(&mut self, member: &Member, agent: AgentLiveness, now: Duration) {
         self.has_agent_run |= agent.is_running();
         let has_stopped_again = self.has_agent_run && !agent.is_running();
-        if member.is_missing_writes || has_stopped_again {
+        let is_starting = agent.is_running() && member.may_predate_restart;
+        if member.is_missing_writes || is_starting || has_stopped_again {
             self.undoubted_since = None;
         } else {
             self.undoubted_since.get_or_insert(now);

@@ -35,7 +35,9 @@ use weft_model::{
 };
 
 pub use self::cluster_findings::{ClusterFindings, FindingText, SharedFinding, UnknownNode};
-pub use self::drain::{Drain, DrainPeer, DrainStatus, DrainStopping, Exited, WaitedFor};
+pub use self::drain::{
+    Drain, DrainPeer, DrainStatus, DrainStopping, Exited, UnaskedNode, WaitedFor,
+};
 pub use self::dry_run::{
     ClosedPort, ClosedToHosts, DryRun, DryRunOutcome, NameRefusal, RefusedChange, ReplacedLabels,
 };

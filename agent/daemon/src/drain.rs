@@ -13,7 +13,7 @@ use nix::{
     unistd::Pid,
 };
 use tokio::sync::watch;
-use weft_api::types::{Drain, DrainStatus, Sandbox, WaitedFor};
+use weft_api::types::{Drain, DrainStatus, Sandbox, UnaskedNode, WaitedFor};
 use weft_control::{
     Snapshot,
     cluster::{
@@ -258,10 +258,10 @@ impl Drains {
         // If a service keeps using the endpoint as a last resort, new connections do not stop, so
         // there is no point in waiting for the peers to confirm the drain.
         let services = fallback_services(cluster, &local.endpoint);
-        let waits_for = if services.is_empty() {
-            unconfirmed_peers(snapshot, network.id, id)
+        let MissingAcks { waits_for, unasked } = if services.is_empty() {
+            MissingAcks::find(snapshot, network.id, id)
         } else {
-            Vec::new()
+            MissingAcks::default()
         };
 
         // Traefik keeps using an endpoint that has left its sites until the next reload, so the
@@ -290,6 +290,7 @@ impl Drains {
             name,
             network: network.name.clone(),
             waits_for,
+            unasked,
             connections,
             peers,
             replicas: Vec::new(),
@@ -324,42 +325,51 @@ impl Targets {
     }
 }
 
-/// Returns the peers that have yet to confirm the drain of `endpoint`, with their names.
-fn unconfirmed_peers(
-    snapshot: &Snapshot,
-    network: NetworkId,
-    endpoint: EndpointId,
-) -> Vec<WaitedFor> {
-    let cluster = &snapshot.cluster;
-    // Shortly after the agent has started, a peer may appear unreachable only because it has not
-    // been contacted yet, so wait for unreachable peers as well.
-    let with_unreachable = snapshot.warming_up;
-    let nodes = awaited(cluster, network, endpoint, with_unreachable).into_iter();
-    nodes.map(|node_id| WaitedFor { node: cluster.node_name(node_id), node_id }).collect()
+/// The nodes on a draining endpoint's network that have not acknowledged its drain.
+#[derive(Default)]
+struct MissingAcks {
+    /// The nodes that may still send new connections to the endpoint. A host whose agent is stopped
+    /// is among them, because its kernel keeps balancing.
+    waits_for: Vec<WaitedFor>,
+    /// The unreachable nodes. They cannot acknowledge, and their clients are usually cut off by the
+    /// same fault, so the drain only names them.
+    unasked: Vec<UnaskedNode>,
 }
 
-/// Returns the nodes that may still send new connections to a draining endpoint: the live nodes on
-/// its network that have not acknowledged the drain.
-///
-/// Unreachable nodes are included only if `with_unreachable` is set. They cannot acknowledge, and
-/// their clients are cut off by the same fault. A host whose agent is stopped is included, because
-/// its kernel keeps balancing.
-fn awaited(
+impl MissingAcks {
+    fn find(snapshot: &Snapshot, network: NetworkId, endpoint: EndpointId) -> Self {
+        let cluster = &snapshot.cluster;
+        let mut missing = Self::default();
+        for node_id in cluster.carriers(network) {
+            if has_acknowledged(cluster, node_id, network, endpoint) {
+                continue;
+            }
+
+            // Shortly after the agent has started, a peer may appear unreachable only because it has
+            // not been contacted yet, so wait for unreachable peers as well.
+            let node = cluster.node_name(node_id);
+            if snapshot.warming_up || cluster.is_alive(node_id) {
+                missing.waits_for.push(WaitedFor { node, node_id });
+            } else {
+                let reason = "it is unreachable".to_owned();
+                missing.unasked.push(UnaskedNode { node, node_id, reason });
+            }
+        }
+        missing
+    }
+}
+
+/// Returns whether `node` has acknowledged the drain of `endpoint`. An ack from an earlier run counts
+/// only while no agent runs there, because its kernel then does not change.
+fn has_acknowledged(
     cluster: &Cluster,
+    node: NodeId,
     network: NetworkId,
     endpoint: EndpointId,
-    with_unreachable: bool,
-) -> BTreeSet<NodeId> {
-    let acknowledges = |node: &NodeId| {
-        let Some(member) = cluster.member(*node) else { return false };
-        // A stopped agent's ack stays valid, because its kernel does not change.
-        let is_superseded = member.may_predate_restart && cluster.agent(*node).is_running();
-        !is_superseded && member.drained.get(&network).is_some_and(|acks| acks.contains(&endpoint))
-    };
-    let carriers = cluster.carriers(network).into_iter();
-    carriers
-        .filter(|node| (with_unreachable || cluster.is_alive(*node)) && !acknowledges(node))
-        .collect_tree()
+) -> bool {
+    let Some(member) = cluster.member(node) else { return false };
+    let is_superseded = member.may_predate_restart && cluster.agent(node).is_running();
+    !is_superseded && member.drained.get(&network).is_some_and(|acks| acks.contains(&endpoint))
 }
 
 /// Returns the services that `endpoint` keeps serving although it is draining.
@@ -488,7 +498,11 @@ mod tests {
         let app = network(1, "app");
         let web = endpoint(&app, "web", "10.1.0.8").id;
         let start = || cluster(&app);
-        let waits = |cluster: Builder| awaited(&cluster.build(), app.id, web, false);
+        let waits_in = |snapshot: &Snapshot| -> BTreeSet<NodeId> {
+            let missing = MissingAcks::find(snapshot, app.id, web);
+            missing.waits_for.iter().map(|waited| waited.node_id).collect()
+        };
+        let waits = |cluster: Builder| waits_in(&snapshot(cluster, LocalState::default()));
         // Node 4 has no endpoint on the network, so it need not acknowledge.
         assert_eq!(waits(start()), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
         let acked = |cluster: Builder, n| {
@@ -498,14 +512,33 @@ mod tests {
         };
         assert_eq!(waits(acked(start(), 2)), BTreeSet::from([node_id(1), node_id(3)]));
         let silent = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
-        assert_eq!(waits(silent), BTreeSet::from([node_id(1)]));
-        let restarted = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
-        assert_eq!(awaited(&restarted.build(), app.id, web, true), [node_id(1), node_id(3)].into());
+        let silent = snapshot(silent, LocalState::default());
+        assert_eq!(waits_in(&silent), BTreeSet::from([node_id(1)]));
+        let restarted = Snapshot { warming_up: true, ..silent };
+        assert_eq!(waits_in(&restarted), BTreeSet::from([node_id(1), node_id(3)]));
         let rebooted = acked(start(), 2).change(2, |member| member.may_predate_restart = true);
         assert_eq!(waits(rebooted), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
         let published = acked(start(), 2).change(2, |member| publish(member, &app));
         assert_eq!(waits(published), BTreeSet::from([node_id(1), node_id(3), node_id(4)]));
         assert!(waits([1, 2, 3].into_iter().fold(start(), acked)).is_empty());
+    }
+
+    #[test]
+    fn drain_names_unreachable_nodes_without_an_ack() {
+        let app = network(1, "app");
+        let web = endpoint(&app, "web", "10.1.0.8").id;
+        let mut cluster = cluster(&app).change(2, |member| {
+            member.drained.insert(app.id, BTreeSet::from([web]));
+        });
+        // Node 4 has no endpoint on the network.
+        for n in [2, 3, 4] {
+            cluster = cluster.change(n, |member| member.liveness = Liveness::Suspect);
+        }
+
+        let missing = MissingAcks::find(&snapshot(cluster, LocalState::default()), app.id, web);
+
+        let names: Vec<_> = missing.unasked.iter().map(|unasked| unasked.node.as_str()).collect();
+        assert_eq!(names, ["h3"]);
     }
 
     #[test]

@@ -185,6 +185,12 @@ fn drained_host_serves_until_another_replica_can() -> anyhow::Result<()> {
     drop(balanced);
     let done = lab.host(2).weft("drain h1 --timeout 60s")?.ok()?;
     ensure!(done.contains("not waiting for its replicas, from two"), "{done}");
+    // Only the replica's host can tell that the remaining connection is direct.
+    lab.host(2).freeze_agent(true)?;
+    let unknown = host.weft("drain h1 --timeout 1ms")?;
+    lab.host(2).freeze_agent(false)?;
+    unknown.refused(4, &["1 connection is open", "could not ask h2"])?;
+    lab.wait_all_alive(TIMEOUT)?;
     host.weft("drain one --timeout 1s")?.refused(4, &["one on app"])?;
     host.weft("drain one --undo")?.ok()?;
 

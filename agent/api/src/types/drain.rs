@@ -46,6 +46,10 @@ pub struct DrainStatus {
     /// The nodes that have not acknowledged the drain and may still send new connections to the
     /// endpoint.
     pub waits_for: Vec<WaitedFor>,
+    /// The nodes that the drain could not ask to stop new connections, or to identify a replica's
+    /// direct ones. The drain does not wait for their answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unasked: Vec<UnaskedNode>,
     /// The number of open TCP connections to the endpoint, without those of weft's health checks and
     /// those to a port that serves only metrics.
     pub connections: usize,
@@ -77,4 +81,13 @@ pub struct DrainPeer {
 pub struct WaitedFor {
     pub node: String,
     pub node_id: NodeId,
+}
+
+/// A node that a drain could not ask.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub struct UnaskedNode {
+    pub node: String,
+    pub node_id: NodeId,
+    /// The reason why its answer is missing.
+    pub reason: String,
 }

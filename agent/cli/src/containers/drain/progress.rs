@@ -9,7 +9,7 @@ use std::{
 use hyper::StatusCode;
 use serde::Serialize;
 use tokio::time::{self, Instant};
-use weft_api::types::{DrainPeer, DrainStatus};
+use weft_api::types::{DrainPeer, DrainStatus, UnaskedNode};
 use weft_control::cluster::lookup::Reference;
 use weft_model::{EndpointId, parse};
 use weft_terminal::output::{self, Format, Output};
@@ -153,7 +153,7 @@ impl Progress<'_> {
         match out.format {
             Format::Json => out.json_line(self),
             Format::Table if self.drained => {
-                let remarks = remarks(&self.status.serves, &self.status.replicas);
+                let remarks = remarks(self.status);
                 writeln!(out, "{name} on {network}: drained after {} ms{remarks}", self.elapsed_ms)
             }
             Format::Table => writeln!(out, "{}", describe(self.status)),
@@ -177,6 +177,7 @@ pub(super) fn skip(status: &mut DrainStatus, peer: &str) {
     }
 
     status.waits_for.retain(|host| host.node != wanted.as_str() && !wanted.is_id(host.node_id));
+    status.unasked.retain(|host| host.node != wanted.as_str() && !wanted.is_id(host.node_id));
 
     let is_named = |client: &mut DrainPeer| {
         Some(client.address) == address
@@ -189,28 +190,38 @@ pub(super) fn skip(status: &mut DrainStatus, peer: &str) {
 
 /// Describes what an unfinished drain waits for.
 pub(super) fn describe(status: &DrainStatus) -> String {
-    let DrainStatus { name, network, waits_for, connections, peers, serves, replicas, .. } = status;
+    let DrainStatus { name, network, waits_for, connections, peers, serves, unasked, .. } = status;
     let hosts = output::list(waits_for.iter().map(|waited| &waited.node));
     let text = match (waits_for.is_empty(), connections) {
         (false, 0) => format!("waiting for {hosts}"),
         (false, 1) => format!("waiting for {hosts}; 1 connection is open"),
         (false, n) => format!("waiting for {hosts}; {n} connections are open"),
         (true, 0) if !serves.is_empty() => "no connection holds the drain".to_owned(),
+        (true, 0) if !unasked.is_empty() => {
+            "all reachable nodes have stopped sending new connections".to_owned()
+        }
         (true, 0) => "all nodes have stopped sending new connections".to_owned(),
         (true, 1) => "1 connection is open".to_owned(),
         (true, n) => format!("{n} connections are open"),
     };
-    format!("{name} on {network}: {text}{}{}", clients(peers), remarks(serves, replicas))
+    format!("{name} on {network}: {text}{}{}", clients(peers), remarks(status))
 }
 
-/// Describes the traffic that continues after the drain.
-fn remarks(serves: &[String], replicas: &[DrainPeer]) -> String {
+/// Describes the traffic that continues after the drain, and the nodes whose traffic is unknown.
+fn remarks(status: &DrainStatus) -> String {
+    let DrainStatus { serves, replicas, unasked, .. } = status;
     let mut text = String::new();
     if !serves.is_empty() {
         text += &format!("; it keeps serving {}", output::list(serves));
     }
     if !replicas.is_empty() {
         text += &format!("; not waiting for its replicas{}", clients(replicas));
+    }
+    for UnaskedNode { node, reason, .. } in unasked.iter().take(MAX_SHOWN) {
+        text += &format!("; could not ask {node} ({reason})");
+    }
+    if unasked.len() > MAX_SHOWN {
+        text += &format!(", or {} more", unasked.len() - MAX_SHOWN);
     }
     text
 }
@@ -229,7 +240,7 @@ fn clients(peers: &[DrainPeer]) -> String {
     text
 }
 
-/// The maximum number of clients on a line. The JSON output has more.
+/// The maximum number of clients, or of unasked nodes, on a line. The JSON output has more.
 const MAX_SHOWN: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between polls of the drain status.
@@ -263,6 +274,7 @@ mod tests {
                 name: "web-1".parse().unwrap(),
                 network: "app".parse().unwrap(),
                 waits_for,
+                unasked: Vec::new(),
                 connections,
                 replicas: Vec::new(),
                 serves: Vec::new(),
@@ -277,6 +289,31 @@ mod tests {
         web-1 on app: all nodes have stopped sending new connections
         web-1 on app: drained after 412 ms
         ");
+    }
+
+    #[test]
+    fn unasked_nodes_are_named_until_they_are_ignored() {
+        let status = serde_json::json!({
+            "id": EndpointId::from([1; 16]), "name": "web", "network": "app", "connections": 0,
+            "waits_for": [],
+            "unasked": [{"node": "h3", "node_id": node_id(3), "reason": "it is unreachable"}],
+        });
+        let mut status: DrainStatus = serde_json::from_value(status).unwrap();
+
+        let mut out = Vec::new();
+        for drained in [false, true] {
+            let progress = Progress { status: &status, drained, elapsed_ms: 412 };
+            progress
+                .print(&mut BTreeMap::new(), &mut Output::new(Format::Table, &mut out))
+                .unwrap();
+        }
+        insta::assert_snapshot!(String::from_utf8(out).unwrap(), @r"
+        web on app: all reachable nodes have stopped sending new connections; could not ask h3 (it is unreachable)
+        web on app: drained after 412 ms; could not ask h3 (it is unreachable)
+        ");
+
+        skip(&mut status, "h3");
+        assert_eq!(describe(&status), "web on app: all nodes have stopped sending new connections");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::{mem, net::SocketAddr};
 
-use weft_api::types::{DrainPeer, DrainStatus};
+use weft_api::types::{DrainPeer, DrainStatus, UnaskedNode};
 use weft_control::cluster::Cluster;
 use weft_flows::servers::Servers;
 use weft_model::{DrainCause, Endpoint, EndpointId};
@@ -14,15 +14,23 @@ use crate::{
     server::Api,
 };
 
-/// Moves the direct connections of replicas from the `peers` of each drain to its `replicas`.
+/// Moves the direct connections of replicas from the `peers` of each drain to its `replicas`. If a
+/// replica's host cannot be asked, names that host and keeps counting the connections.
 pub(super) async fn exclude(api: &Api, mut drains: Vec<DrainStatus>) -> Vec<DrainStatus> {
     let cluster = &api.report.snapshot().cluster;
     for drain in drains.iter_mut().filter(|drain| !drain.peers.is_empty()) {
         let Some(server) = drained_with_host(cluster, drain.id) else { continue };
 
         for mut peer in mem::take(&mut drain.peers) {
-            let direct = direct_connections(api, cluster, server, &peer).await;
-            let direct = direct.unwrap_or(0).min(peer.connections);
+            let direct = match direct_connections(api, cluster, server, &peer).await {
+                Ok(direct) => direct.min(peer.connections),
+                Err(unasked) => {
+                    if drain.unasked.iter().all(|named| named.node_id != unasked.node_id) {
+                        drain.unasked.push(unasked);
+                    }
+                    0
+                }
+            };
             if direct > 0 {
                 drain.replicas.push(DrainPeer { connections: direct, ..peer.clone() });
                 drain.connections = drain.connections.saturating_sub(direct);
@@ -44,33 +52,39 @@ fn drained_with_host(cluster: &Cluster, id: EndpointId) -> Option<&Endpoint> {
     (cause == DrainCause::Host).then_some(placed.endpoint)
 }
 
-/// Counts the connections from `peer` to `server` that use no VIP or published port. Returns `None`
-/// if `peer` is not a replica of `server`, or if no such connection can be confirmed.
+/// Counts the connections from `peer` to `server` that use no VIP or published port. Returns 0 if
+/// `peer` is not a replica of `server`.
 async fn direct_connections(
     api: &Api,
     cluster: &Cluster,
     server: &Endpoint,
     peer: &DrainPeer,
-) -> Option<usize> {
+) -> Result<usize, UnaskedNode> {
     let client = cluster
         .endpoints(server.network)
-        .find(|placed| placed.endpoint.ips().any(|ip| ip == peer.address))?;
-    if !are_replicas(server, client.endpoint) {
-        return None;
-    }
+        .find(|placed| placed.endpoint.ips().any(|ip| ip == peer.address));
+    let Some(client) = client.filter(|client| are_replicas(server, client.endpoint)) else {
+        return Ok(0);
+    };
     if !is_balanced(cluster, server) {
-        return Some(peer.connections);
+        return Ok(peer.connections);
     }
 
     // Ask the client's host for the client's sockets. The server cannot tell which connections are
     // direct, because a VIP preserves the source address.
     let query = ServerQuery { network: server.network, endpoint: Some(client.endpoint.id) };
     let question = Question::new(query.path());
-    let containers: Servers =
-        api.diagnosis.ask(&api.report.snapshot(), client.node, &question).await.ok()?;
-    let outbound = &containers.get(&client.endpoint.id)?.outbound;
-    let ip = server.ips().find(|ip| ip.is_ipv4() == peer.address.is_ipv4())?;
-    outbound.get(&SocketAddr::new(ip, peer.port)).copied()
+    let answer = api.diagnosis.ask(&api.report.snapshot(), client.node, &question).await;
+    let containers: Servers = answer.map_err(|silence| UnaskedNode {
+        node: cluster.node_name(client.node),
+        node_id: client.node,
+        reason: silence.to_string(),
+    })?;
+
+    let Some(sockets) = containers.get(&client.endpoint.id) else { return Ok(0) };
+    let ip = server.ips().find(|ip| ip.is_ipv4() == peer.address.is_ipv4());
+    let direct = ip.and_then(|ip| sockets.outbound.get(&SocketAddr::new(ip, peer.port)));
+    Ok(direct.copied().unwrap_or(0))
 }
 
 fn are_replicas(a: &Endpoint, b: &Endpoint) -> bool {

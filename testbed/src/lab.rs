@@ -351,7 +351,7 @@ impl Lab {
         self.underlay().link_counters(Direction { from, to }).unwrap_or_default()
     }
 
-    /// Boots host `index`, keeping the contents of its disk.
+    /// Boots host `index` with a new boot ID, keeping the contents of its disk.
     ///
     /// # Errors
     ///

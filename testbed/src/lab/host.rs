@@ -368,6 +368,14 @@ name=$1 dir=$2
 read -r outer rest </proc/self/stat
 hostname "$name"
 mount -t proc proc /proc
+# Each later boot gets a new boot ID. The first keeps the machine's, because a user namespace cannot
+# mount its own procfs once a file in /proc is covered.
+if [ -e "$dir/boot_id" ]; then
+  cat /proc/sys/kernel/random/uuid >"$dir/boot_id"
+  mount --bind "$dir/boot_id" /proc/sys/kernel/random/boot_id
+else
+  cat /proc/sys/kernel/random/boot_id >"$dir/boot_id"
+fi
 mkdir -p "$dir/cgroup"
 if mount --rbind /sys/fs/cgroup "$dir/cgroup" 2>/dev/null; then
   mount -t sysfs sysfs /sys

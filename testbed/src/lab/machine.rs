@@ -130,6 +130,9 @@ exec unshare --mount --uts --pid --ipc --cgroup --fork --kill-child=KILL --propa
   mount -t overlay overlay -o "lowerdir=$tree,upperdir=$dir/up,workdir=$dir/work" "$dir/root"
   cd "$dir/root"
   mount -t proc proc proc
+  # Keep the boot ID that a power cut has given the host.
+  boot_id=proc/sys/kernel/random/boot_id
+  if mountpoint -q /$boot_id; then mount --bind /$boot_id $boot_id; fi
   mount -t sysfs -o ro sysfs sys
   mount -t cgroup2 cgroup2 sys/fs/cgroup
   mount -t tmpfs -o mode=755 tmpfs dev

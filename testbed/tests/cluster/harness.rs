@@ -47,6 +47,8 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
     lab.heal()?;
 
     lab.host(2).sh("echo kept >/var/lib/weft/file; echo gone >/run/file")?;
+    let boot_id = || lab.host(2).sh("cat /proc/sys/kernel/random/boot_id");
+    let first_boot = boot_id()?;
     // Hold the namespace open, to imitate a busy kernel that is slow to delete it.
     let _lingers = File::open(lab.host(2).namespace()?)?;
     lab.host(2).power_off()?;
@@ -59,6 +61,7 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
         "/var/lib did not survive the power-off"
     );
     lab.host(2).sh("test ! -e /run/file")?;
+    ensure!(boot_id()? != first_boot, "the boot ID survived the power-off");
     lab.finish();
     Ok(())
 }

@@ -65,6 +65,8 @@ fn unconfirmed_upgrade_reverts_after_a_reboot() -> anyhow::Result<()> {
         machine.sh("systemctl stop operator")?;
         Cluster::before_start(&machine, "exit 1", "true")?;
         drop(machine);
+        lab.host(1).power_off()?;
+        lab.power_on(1)?;
         machine = Machine::boot(lab.host(1), &tree, &given)?;
         eventually(INSTALL_TIMEOUT, "the host reverts, and removes the unit", || {
             machine.sh("grep restored /var/lib/weft/upgrade/outcome

@@ -34,7 +34,11 @@ fn process_returns_after_a_crash_and_a_reboot() -> anyhow::Result<()> {
     succeeds(&client, &get)?;
 
     drop(server);
+    lab.host(1).power_off()?;
+    lab.power_on(1)?;
     server = Machine::boot(lab.host(1), &tree()?, &given(&lab)?)?;
+    let boot_id = "cat /proc/sys/kernel/random/boot_id";
+    ensure!(server.sh(boot_id)? == lab.host(1).sh(boot_id)?, "the system has the old boot ID");
     succeeds(&client, &get)?;
 
     stop_waits_for_a_request(&server)?;

@@ -89,7 +89,7 @@ bpf: ## Recompile the fast path's programs after a change, and load them under D
 	done
 
 dist: deps ## Build and lint the release files: static binary, packages, image, licence texts, SBOMs and checksums
-	@deploy/deps.sh packages cross
+	@deploy/deps.sh packages $(if $(WEFT_ALSO_FOR),cross)
 	deploy/dist.sh target/packages
 
 docker-plugin: release ## Write the Docker swarm plugin to target/docker-plugin

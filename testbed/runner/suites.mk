@@ -89,7 +89,7 @@ RELEASE_SUITES += test-install
 test-install.reads = $(call tests,operator) deploy/build-static.sh CHANGELOG.md $(COMPOSE_TUTORIAL) docs/guides/installation.md
 test-install.builds-commit = yes
 test-install: deps engine-deps lab-build ## Test the release packages of the last commit on fresh systemd hosts
-	@deploy/deps.sh packages cross
+	@deploy/deps.sh packages
 	WEFT_ALSO_FOR= deploy/dist.sh target/test-packages
 	testbed/programs/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd \

@@ -14,8 +14,11 @@ use crate::cluster::{
 #[test]
 fn invented_nodes_are_ignored() {
     let mut cluster = Cluster::of(3, 1);
+    cluster.run(Duration::from_secs(1));
     let before = cluster.view(1);
-    let invented: Vec<_> = (100..160).map(|n| (node(n), FIRST << 32, 5)).collect();
+    // The digest also lists its sender, which would otherwise count as restarted.
+    let invented: Vec<_> =
+        [3].into_iter().chain(100..160).map(|n| (node(n), FIRST << 32, 5)).collect();
     cluster.inject(3, 1, syn(&invented));
     cluster.inject(3, 2, syn(&invented));
     cluster.run(Duration::from_secs(30));

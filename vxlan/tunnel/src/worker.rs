@@ -5,7 +5,8 @@
 //! sessions, and report events to the control thread.
 //!
 //! The workers are not pinned. Pinning them to the core on which packets arrive saves no CPU time,
-//! and lets a real-time process on that core stall the tunnel.
+//! and lets a real-time process on that core stall the tunnel. Nor do they poll before they
+//! sleep, which makes no request measurably faster.
 
 mod open_worker;
 mod remotes;
@@ -14,7 +15,6 @@ mod encap;
 mod backlog;
 mod outbox;
 mod poller;
-mod busy_poll;
 mod priority;
 mod sealers;
 mod writer;

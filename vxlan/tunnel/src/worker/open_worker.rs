@@ -13,7 +13,6 @@ use nix::{
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{
-    busy_poll::{Block, BusyPoll},
     priority::Priority,
     remotes::PeerEndpoints,
     writer::{Key, Writer},
@@ -48,7 +47,6 @@ pub(super) struct OpenWorker {
     writer: Writer,
     coalescer: Coalescer<Key>,
     reassembler: Reassembler,
-    busy: BusyPoll,
     priority: Priority,
 }
 
@@ -74,7 +72,6 @@ impl OpenWorker {
             writer,
             coalescer,
             reassembler: Reassembler::default(),
-            busy: BusyPoll::new(),
             priority: Priority::new(),
         }
     }
@@ -107,12 +104,9 @@ impl OpenWorker {
             PollFd::new(socket.as_fd(), PollFlags::POLLIN),
             PollFd::new(waker.as_fd(), PollFlags::POLLIN),
         ];
+        self.shared.syscalls.opening[self.queue].add(1);
         // `poll` can fail only with `EINTR`, after which the main loop retries.
-        let _ = self.busy.wait(|block| {
-            self.shared.syscalls.opening[self.queue].add(1);
-            let timeout = if block == Block::Yes { PollTimeout::NONE } else { PollTimeout::ZERO };
-            poll(&mut fds, timeout).map(|readable| readable > 0)
-        });
+        let _ = poll(&mut fds, PollTimeout::NONE);
         if fds[1].any().unwrap_or_default() {
             waker.clear();
             // Wipe revoked keys now instead of when the next packet arrives.

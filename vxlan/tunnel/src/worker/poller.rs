@@ -5,7 +5,6 @@ use nix::{
     sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
 };
 
-use super::busy_poll::Block;
 use crate::{networks::Snapshot, stop::Waker};
 
 /// An epoll set of the TAP queues that one sealing worker reads.
@@ -40,18 +39,17 @@ impl Poller {
         Ok(Self { epoll, snapshot, tokens })
     }
 
-    /// Fills `ready` with the tokens of readable TAP queues, plus [`WAKER`] after a wake-up.
-    /// Returns whether any token is ready.
-    pub(super) fn poll(&self, block: Block, ready: &mut Vec<usize>) -> Result<bool, Errno> {
+    /// Waits for readable TAP queues, and fills `ready` with their tokens, plus [`WAKER`] after a
+    /// wake-up.
+    pub(super) fn wait(&self, ready: &mut Vec<usize>) -> Result<(), Errno> {
         ready.clear();
         let mut events = [EpollEvent::empty(); MAX_READY];
-        let timeout = if block == Block::Yes { EpollTimeout::NONE } else { EpollTimeout::ZERO };
-        match self.epoll.wait(&mut events, timeout) {
+        match self.epoll.wait(&mut events, EpollTimeout::NONE) {
             Ok(count) => ready.extend(events[..count].iter().map(|event| event.data() as usize)),
             Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno),
         }
-        Ok(!ready.is_empty())
+        Ok(())
     }
 
     /// Stops polling a queue whose TAP has been deleted.

@@ -2,9 +2,12 @@ use std::time::{Duration, Instant};
 
 /// The adaptive scheduling priority of a worker.
 ///
-/// At low packet rates, a raised priority keeps packets from waiting behind busy processes. At high
-/// rates it halves throughput, because the worker preempts the sender for every packet and can
-/// never batch.
+/// At low packet rates, a raised priority keeps packets from waiting behind busy processes. Under
+/// load it costs a third of the throughput or more, because the worker preempts the sender for every
+/// packet and can never batch.
+///
+/// `SCHED_BATCH` would make the batches larger still, but beside a busy process each packet would
+/// then wait for milliseconds.
 #[derive(Debug)]
 pub(super) struct Priority {
     since: Instant,
@@ -41,7 +44,7 @@ impl Priority {
     fn decide(&mut self, now: Instant) -> Option<i32> {
         // The packet count can stand in for the rate. An interval lasts much longer than
         // `SAMPLE_INTERVAL` only if the worker was idle during it.
-        let raised = self.packets < BULK_THRESHOLD;
+        let raised = self.packets < LOAD_THRESHOLD;
         let changed = raised != self.raised;
         *self = Self { since: now, packets: 0, raised };
         changed.then_some(if raised { RAISED } else { NORMAL })
@@ -58,8 +61,11 @@ fn set(nice: i32) {
 const RAISED: i32 = -10;
 const NORMAL: i32 = 0;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-/// The number of packets per sampling interval that counts as bulk traffic: 20,000 per second.
-const BULK_THRESHOLD: usize = 200;
+/// The number of packets per sampling interval that counts as load: 2,000 per second.
+///
+/// A raised worker slows a loaded application down so much that its traffic would never reach a
+/// threshold that is ten times as high.
+const LOAD_THRESHOLD: usize = 20;
 
 #[cfg(test)]
 mod tests {
@@ -72,9 +78,9 @@ mod tests {
             priority.packets += packets;
             priority.decide(Instant::now())
         };
-        assert_eq!(after(BULK_THRESHOLD - 1), None);
-        assert_eq!(after(BULK_THRESHOLD), Some(NORMAL));
-        assert_eq!(after(BULK_THRESHOLD), None);
+        assert_eq!(after(LOAD_THRESHOLD - 1), None);
+        assert_eq!(after(LOAD_THRESHOLD), Some(NORMAL));
+        assert_eq!(after(LOAD_THRESHOLD), None);
         assert_eq!(after(1), Some(RAISED));
     }
 }

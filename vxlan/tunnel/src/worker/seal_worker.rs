@@ -4,7 +4,6 @@ use std::{
 };
 
 use super::{
-    busy_poll::BusyPoll,
     encap::{Encap, READ_BUFFER_LEN},
     poller::{MAX_READY, Poller, WAKER},
     priority::Priority,
@@ -31,10 +30,9 @@ impl SealWorker {
 
     pub(super) fn run(mut self) {
         let mut ready = Vec::with_capacity(MAX_READY);
-        let mut busy = BusyPoll::new();
         let mut priority = Priority::new();
         while !self.shared.stop.is_set() {
-            if let Err(error) = busy.wait(|block| self.poller.poll(block, &mut ready)) {
+            if let Err(error) = self.poller.wait(&mut ready) {
                 self.shared.worker_failed("seal-out", &format!("epoll: {error}"));
                 self.waker().wait(1);
                 continue;

@@ -8,6 +8,7 @@ pub(crate) mod conditions;
 mod endpoints;
 mod networks;
 mod services;
+mod record_table;
 pub(crate) mod stale;
 
 use std::{
@@ -17,7 +18,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    CollectTree as _, EndpointId, Label, ListingPart, NetworkId, NodeId, PolicyRecord,
+    CollectTree as _, EndpointId, ListingPart, NetworkId, NodeId, Policy,
 };
 
 use crate::request::Sandbox;
@@ -25,6 +26,7 @@ use crate::request::Sandbox;
 pub use self::{
     endpoints::{EndpointState, Endpoints, LocalEndpoint, Orphan},
     networks::Networks,
+    record_table::RecordTable,
     services::{Services, VipReservation},
 };
 
@@ -40,7 +42,7 @@ pub struct LocalState {
     /// The policy records that this node replicates, including tombstones: those it wrote and those
     /// of networks whose definition it stores.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub policies: BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>>,
+    pub policies: BTreeMap<NetworkId, RecordTable<Policy>>,
     /// The Docker API listings of local endpoints.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listings: BTreeMap<EndpointId, Vec<Arc<ListingPart>>>,

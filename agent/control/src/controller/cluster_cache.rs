@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
+    ops::Deref,
     sync::Arc,
     time::Duration,
 };
@@ -245,11 +246,13 @@ fn has_recent_declaration(
     network: &NetworkId,
     now: u64,
 ) -> bool {
-    let published = view.members.values().map(|member| (&member.services, &member.policies));
-    let stored = (&state.services.records, &state.policies);
-    published.chain([stored]).any(|(services, policies)| {
-        has_recent(services.get(network), now) || has_recent(policies.get(network), now)
-    })
+    let is_published = view.members.values().any(|member| {
+        has_recent(member.services.get(network), now)
+            || has_recent(member.policies.get(network), now)
+    });
+    is_published
+        || has_recent(state.services.records.get(network).map(Deref::deref), now)
+        || has_recent(state.policies.get(network).map(Deref::deref), now)
 }
 
 fn has_recent<T>(records: Option<&BTreeMap<Label, Revised<T>>>, now: u64) -> bool {

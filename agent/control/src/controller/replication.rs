@@ -9,6 +9,7 @@
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
+    ops::Deref,
     ptr,
 };
 
@@ -25,7 +26,7 @@ use super::{
 use crate::{
     cluster::Cluster,
     records::merge::{Definition, has_conflict, is_unmerged, merge},
-    state::LocalState,
+    state::{LocalState, RecordTable},
 };
 
 /// The minimum lifetime of a service or policy tombstone in seconds.
@@ -45,6 +46,7 @@ const MAX_ADOPTIONS: usize = 16;
 
 type ByName<T> = BTreeMap<Label, Revised<T>>;
 type ByNetwork<T> = BTreeMap<NetworkId, ByName<T>>;
+type Stored<T> = BTreeMap<NetworkId, RecordTable<T>>;
 /// The networks whose stored records must be replaced. An empty table removes the network.
 type Updates<T> = Vec<(NetworkId, ByName<T>)>;
 
@@ -236,7 +238,7 @@ impl<'a> Selection<'a> {
     fn select<T: Definition + 'a>(
         &self,
         kind: &Kind<T>,
-        stored: &ByNetwork<T>,
+        stored: &Stored<T>,
         networks: &BTreeMap<NetworkId, Network>,
         received: impl Fn(NetworkId, &Keepers<'_>) -> Vec<(&'a Revised<T>, bool)>,
     ) -> Updates<T> {
@@ -248,7 +250,7 @@ impl<'a> Selection<'a> {
         for network in self.cluster.networks().filter(|network| is_relevant(&network.id)) {
             let id = network.id;
             let keepers = self.keepers(network);
-            let stored = stored.get(&id);
+            let stored = stored.get(&id).map(Deref::deref);
             let records = self.records_to_store(kind, id, &keepers, stored, received(id, &keepers));
 
             let is_same = match &records {
@@ -421,8 +423,8 @@ impl<'a> Selection<'a> {
     }
 }
 
-fn update<T>(stored: &mut ByNetwork<T>, updates: Updates<T>) {
-    stored.extend(updates);
+fn update<T>(stored: &mut Stored<T>, updates: Updates<T>) {
+    stored.extend(updates.into_iter().map(|(id, records)| (id, RecordTable::from(records))));
     stored.retain(|_, records| !records.is_empty());
 }
 

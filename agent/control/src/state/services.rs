@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_desired::HostPort;
-use weft_model::{Endpoint, EndpointId, Label, NetworkId, NodeId, ServiceRecord};
+use weft_model::{Endpoint, EndpointId, Label, NetworkId, NodeId, Service};
+
+use super::record_table::RecordTable;
 
 /// The persistent state of services on this node.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -12,7 +14,7 @@ pub struct Services {
     /// The service records that this node replicates, including tombstones: services that it wrote,
     /// whose VIPs it holds, or whose network it uses or keeps.
     #[serde(default, rename = "services", skip_serializing_if = "BTreeMap::is_empty")]
-    pub records: BTreeMap<NetworkId, BTreeMap<Label, ServiceRecord>>,
+    pub records: BTreeMap<NetworkId, RecordTable<Box<Service>>>,
     /// The VIP leases held by this node, by lease id. An entry is kept until the kernel stops
     /// serving its addresses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -17,9 +17,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_model::{
-    CollectTree as _, EndpointId, ListingPart, NetworkId, NodeId, Policy,
-};
+use weft_model::{CollectTree as _, EndpointId, ListingPart, NetworkId, NodeId, Policy};
 
 use crate::request::Sandbox;
 

@@ -37,9 +37,17 @@ pub struct Judge<'a> {
     /// The network's policies after the planned changes.
     resulting: Vec<Rule<'a>>,
     /// The stored denies among those, which a new allow must not cancel.
-    kept_denies: Vec<(&'a Label, Deny<'a>)>,
+    kept_denies: Vec<KeptDeny<'a>>,
     routes: OnceCell<Routes<'a>>,
     dns_index: OnceCell<dns_names::Index>,
+}
+
+struct KeptDeny<'a> {
+    name: &'a Label,
+    deny: Deny<'a>,
+    /// The allows to which the deny loses its effect through the planned changes. They are found
+    /// once for all planned allows.
+    cancelling: OnceCell<Vec<Rule<'a>>>,
 }
 
 impl<'a> Judge<'a> {
@@ -60,7 +68,10 @@ impl<'a> Judge<'a> {
         let kept_denies = resulting
             .iter()
             .filter(|rule| is_enforced_deny(rule.policy) && rule.policy.is_readable())
-            .filter_map(|rule| Some((rule.name?, Deny::new(cluster, network, rule.policy))))
+            .filter_map(|rule| {
+                let deny = Deny::new(cluster, network, rule.policy);
+                Some(KeptDeny { name: rule.name?, deny, cancelling: OnceCell::new() })
+            })
             .collect();
         Self {
             cluster,
@@ -167,14 +178,23 @@ impl<'a> Judge<'a> {
     /// Returns the stored denies that have an effect now, and would lose it to the planned `allow`.
     fn cancelled_by(&self, allow: &Policy) -> Vec<&'a Label> {
         let mut cancelled = Vec::new();
-        for (name, deny) in &self.kept_denies {
-            let is_overridden = deny.has_ends_within(allow)
-                && deny.overriding(&self.resulting).iter().any(|rule| rule.policy == allow);
-            if is_overridden && deny.overriding(&self.stored).is_empty() {
+        for KeptDeny { name, deny, cancelling } in &self.kept_denies {
+            if !deny.has_ends_within(allow) {
+                continue;
+            }
+            let cancelling = cancelling.get_or_init(|| self.allows_cancelling(deny));
+            if cancelling.iter().any(|rule| rule.policy == allow) {
                 cancelled.push(*name);
             }
         }
         cancelled
+    }
+
+    /// Returns the allows that override `deny` after the planned changes, unless it is overridden
+    /// already.
+    fn allows_cancelling(&self, deny: &Deny<'a>) -> Vec<Rule<'a>> {
+        let has_effect = deny.overriding(&self.stored).is_empty();
+        if has_effect { deny.overriding(&self.resulting) } else { Vec::new() }
     }
 }
 

@@ -197,12 +197,12 @@ pub(crate) fn network_policy(
     state: &LocalState,
     network: &Network,
 ) -> NetworkPolicy {
-    let by_name: BTreeMap<_, _> = all_policies(cluster, network).collect_tree();
+    let by_name: BTreeMap<_, _> = all_policies(cluster, network).collect();
     if by_name.is_empty() {
         return NetworkPolicy::default();
     }
     let own_host = OwnHost::of(cluster.node(me), state, network);
-    let policies = Policies { cluster, by_name, own_host };
+    let policies = Policies::new(cluster, by_name, own_host);
 
     let Holders { sources, destinations } = Holders::of(cluster, state, network);
     // A container could bypass a deny by connecting to a port that its target publishes on a host.
@@ -219,7 +219,7 @@ pub(crate) fn network_policy(
             .by_name
             .iter()
             .map(|(name, policy)| ((*name).clone(), table::verdict(policy)))
-            .collect_tree(),
+            .collect(),
         // An application that an allow policy admits may need multicast to find its peers.
         drops_multicast: network.options.isolated && !policies.allows_between_endpoints(),
         record: true,
@@ -429,14 +429,36 @@ impl<'a> OwnHost<'a> {
 /// The names of some of a network's policies.
 type Names<'a> = BTreeSet<&'a Label>;
 
+/// The policies between endpoints, grouped by the selector of one end. Many policies share a
+/// selector, which is then tested only once for each endpoint.
+type BySelector<'a> = BTreeMap<&'a Selector, Vec<(&'a Label, &'a Policy)>>;
+
 /// A network's policies, with the cluster state that their selectors refer to.
 struct Policies<'a> {
     cluster: &'a Cluster,
     by_name: BTreeMap<&'a Label, &'a Policy>,
+    by_source: BySelector<'a>,
+    by_destination: BySelector<'a>,
     own_host: Option<OwnHost<'a>>,
 }
 
 impl<'a> Policies<'a> {
+    fn new(
+        cluster: &'a Cluster,
+        by_name: BTreeMap<&'a Label, &'a Policy>,
+        own_host: Option<OwnHost<'a>>,
+    ) -> Self {
+        let mut by_source = BySelector::new();
+        let mut by_destination = BySelector::new();
+        for (&name, &policy) in &by_name {
+            if let Some(destination) = policy.destination() {
+                by_source.entry(&policy.from).or_default().push((name, policy));
+                by_destination.entry(destination).or_default().push((name, policy));
+            }
+        }
+        Self { cluster, by_name, by_source, by_destination, own_host }
+    }
+
     /// Returns whether any policy denies connections from one endpoint to another.
     fn denies_between_endpoints(&self) -> bool {
         self.by_name
@@ -470,15 +492,26 @@ impl<'a> Policies<'a> {
 
     /// Returns the policies for connections from `endpoint` to other endpoints.
     fn with_source(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
-        self.applying(|policy| match policy.destination() {
-            Some(_) => self.test(&policy.from, endpoint),
-            None => Match::No,
-        })
+        self.selecting(&self.by_source, endpoint)
     }
 
     /// Returns the policies for connections to `endpoint`.
     fn with_destination(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
-        self.applying(|policy| policy.destination().map_or(Match::No, |to| self.test(to, endpoint)))
+        self.selecting(&self.by_destination, endpoint)
+    }
+
+    /// Returns the policies in `index` that apply to `endpoint`.
+    fn selecting(&self, index: &BySelector<'a>, endpoint: Option<&Endpoint>) -> Names<'a> {
+        let mut names = Vec::new();
+        for (selector, policies) in index {
+            let matches = self.test(selector, endpoint);
+            if matches.is_possible() {
+                let applying = policies.iter().filter(|(_, policy)| applies(policy, matches));
+                names.extend(applying.map(|(name, _)| *name));
+            }
+        }
+        // The policies of each selector are in order, so sorting is faster than inserting each.
+        names.into_iter().collect()
     }
 
     /// Returns the policies that apply according to `matches`.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use weft_desired::Verdict;
-use weft_model::{Endpoint, EndpointId, PolicyPort};
+use weft_model::{CollectTree as _, Endpoint, EndpointId, PolicyPort};
 
 use super::{
     Names, Policies,
@@ -19,7 +19,9 @@ use crate::balancer::published_paths::{PublishedRange, after};
 /// The published ports to which policies must be applied, indexed by the addresses that they listen
 /// on.
 pub(super) struct PublishedPorts<'a> {
-    ports: Vec<PublishedPort<'a>>,
+    ports: Vec<PublishedPort>,
+    /// Numbers the *classes* of backends. The same policies protect all backends of a class.
+    classes: BTreeMap<Names<'a>, usize>,
     /// The indexes of the ports on each address.
     pub(super) by_address: BTreeMap<IpAddr, BTreeSet<usize>>,
 }
@@ -29,28 +31,27 @@ pub(super) struct PublishedPorts<'a> {
 pub(super) type Restrictions<'a> = Vec<Option<Outcome<'a>>>;
 
 /// Consecutive ports that every policy treats alike.
-struct PublishedPort<'a> {
+struct PublishedPort {
     port: PolicyPort,
     count: u16,
     target: PolicyPort,
-    /// The backends, grouped by the policies that protect them.
-    backends_by_policies: BTreeMap<Names<'a>, Vec<EndpointId>>,
+    backends_by_class: BTreeMap<usize, Vec<EndpointId>>,
 }
 
-impl<'a> PublishedPort<'a> {
+impl PublishedPort {
     /// Returns the strictest outcome of a connection from `source` to any backend other than itself,
-    /// or `None` if all those connections are allowed.
-    fn restriction(
+    /// or `None` if all those connections are allowed. `tables` has the source's verdicts for each
+    /// class of backends.
+    fn restriction<'a>(
         &self,
-        policies: &Policies<'a>,
-        from: &Names<'a>,
+        tables: &BTreeMap<usize, Table<'a>>,
         source: Option<EndpointId>,
     ) -> Option<Outcome<'a>> {
         let outcomes = self
-            .backends_by_policies
+            .backends_by_class
             .iter()
             .filter(|(_, backends)| backends.iter().any(|id| Some(*id) != source))
-            .filter_map(|(to, _)| policies.table(&(from & to)).get(Some(self.target)));
+            .filter_map(|(class, _)| tables[class].get(Some(self.target)));
         strictest(outcomes).filter(|(verdict, _)| *verdict != Verdict::Allowed)
     }
 }
@@ -63,16 +64,17 @@ impl<'a> PublishedPorts<'a> {
         paths: &[PublishedRange<'_>],
         is_checked: impl Fn(&IpAddr) -> bool,
     ) -> Self {
-        let mut published = Self { ports: Vec::new(), by_address: BTreeMap::new() };
+        let mut published =
+            Self { ports: Vec::new(), classes: BTreeMap::new(), by_address: BTreeMap::new() };
         for range in paths.iter().filter(|range| range.first.addresses.iter().any(&is_checked)) {
             let path = &range.first;
             // Group the backends by the policies that select them as a destination.
-            let mut backends_by_policies: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            let mut backends_by_class: BTreeMap<usize, Vec<EndpointId>> = BTreeMap::new();
             for backend in &path.backends {
-                backends_by_policies
-                    .entry(policies.with_destination(Some(backend)))
-                    .or_default()
-                    .push(backend.id);
+                let protecting = policies.with_destination(Some(backend));
+                let next = published.classes.len();
+                let class = *published.classes.entry(protecting).or_insert(next);
+                backends_by_class.entry(class).or_default().push(backend.id);
             }
 
             // Each pair of adjacent offsets delimits one part. For ports 8000-8009, the offsets
@@ -86,7 +88,7 @@ impl<'a> PublishedPorts<'a> {
                     port: after(path.port, offset),
                     count: end - offset,
                     target: after(path.target, offset),
-                    backends_by_policies: backends_by_policies.clone(),
+                    backends_by_class: backends_by_class.clone(),
                 });
             }
         }
@@ -101,8 +103,14 @@ impl<'a> PublishedPorts<'a> {
         from: &Names<'a>,
         source: Option<&Endpoint>,
     ) -> Restrictions<'a> {
+        let tables: BTreeMap<usize, Table<'a>> = self
+            .classes
+            .iter()
+            .map(|(to, class)| (*class, policies.table(&(from & to))))
+            .collect_tree();
+
         let source_id = source.map(|source| source.id);
-        self.ports.iter().map(|port| port.restriction(policies, from, source_id)).collect()
+        self.ports.iter().map(|port| port.restriction(&tables, source_id)).collect()
     }
 
     /// Returns `table`, which holds one source's verdicts for one address, with the source's
@@ -116,7 +124,7 @@ impl<'a> PublishedPorts<'a> {
         for &index in indexes {
             let Some(outcome) = restrictions[index] else { continue };
             let PublishedPort { port, count, .. } = self.ports[index];
-            table = table.strictest(Table::of_ports(port, after(port, count - 1), outcome));
+            table.restrict((port, after(port, count - 1)), outcome);
         }
         table
     }

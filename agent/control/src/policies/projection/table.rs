@@ -43,9 +43,10 @@ impl<'a> Table<'a> {
         table
     }
 
-    /// Returns the table that applies `outcome` to the ports from `first` to `last`.
-    pub(super) fn of_ports(first: PolicyPort, last: PolicyPort, outcome: Outcome<'a>) -> Self {
-        Self { ranges: [(first, (last, outcome))].into(), rest: None }
+    /// Applies `outcome` to the ports from the first to the last of `ends`, except to those that
+    /// have a stricter one.
+    pub(super) fn restrict(&mut self, ends: (PolicyPort, PolicyPort), outcome: Outcome<'a>) {
+        self.update(ends, |other| strictest(other.into_iter().chain([outcome])));
     }
 
     /// Returns the outcome for `port`, or `None` if no policy matches it.

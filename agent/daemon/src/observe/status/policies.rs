@@ -1,6 +1,6 @@
 //! The status of network policies.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use weft_api::types::PolicyStatus;
 use weft_control::{cluster::Cluster, projection::all_policies, refusal::Refusal};
@@ -39,10 +39,10 @@ impl Report {
 
 /// Returns the policies of `network` with the endpoints that they match, but without packet counts.
 pub(crate) fn policy_statuses(cluster: &Cluster, network: &Network) -> Vec<PolicyStatus> {
-    let count = |selector: &Selector| {
-        let endpoints = cluster.endpoints(network.id);
-        let identities = endpoints.map(|placed| cluster.identity(placed.endpoint));
-        identities.filter(|identity| selector.matches(*identity).is_certain()).count()
+    // Many policies share a selector, so count the matches of each only once.
+    let mut counts: BTreeMap<&Selector, usize> = BTreeMap::new();
+    let mut count = |selector| {
+        *counts.entry(selector).or_insert_with(|| count_matches(cluster, network, selector))
     };
 
     let mut statuses = Vec::new();
@@ -54,9 +54,15 @@ pub(crate) fn policy_statuses(cluster: &Cluster, network: &Network) -> Vec<Polic
             policy: policy.into(),
             refused: 0,
             sources: Some(count(&policy.from)),
-            destinations: policy.to().map(count),
+            destinations: policy.to().map(&mut count),
         });
     }
     statuses.sort_by(|a, b| a.name.cmp(&b.name));
     statuses
+}
+
+fn count_matches(cluster: &Cluster, network: &Network, selector: &Selector) -> usize {
+    let endpoints = cluster.endpoints(network.id);
+    let identities = endpoints.map(|placed| cluster.identity(placed.endpoint));
+    identities.filter(|identity| selector.matches(*identity).is_certain()).count()
 }

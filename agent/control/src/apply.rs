@@ -16,7 +16,7 @@ use weft_model::{Label, Network};
 
 pub use self::{
     batch::Batch,
-    keys::{Keys, of_network, of_policy, of_service, of_settings},
+    keys::{Keys, PolicyKey, of_network, of_policy, of_service, of_settings},
     plan::{Plan, describes, plan},
     run::{Failure, Next, RETRY_DELAY, Run},
     step::{Change, Step},

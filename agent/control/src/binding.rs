@@ -15,6 +15,8 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::BTreeSet;
+
 use weft_model::{
     DnsName, Endpoint, Label, Labels, NO_PROJECT, Network, NetworkId, Pending, Policy,
     PolicyAction, QualifiedName, Selector, one_off_label, project_labels, project_name, project_of,
@@ -30,7 +32,7 @@ use crate::{
 pub(crate) struct Names<'a> {
     pub(crate) network: &'a Label,
     pub(crate) containers: Vec<Container<'a>>,
-    pub(crate) services: Vec<&'a Label>,
+    pub(crate) services: BTreeSet<&'a Label>,
 }
 
 /// The names and labels of a container.
@@ -60,12 +62,23 @@ pub(crate) struct Holder<Form> {
 
 impl<'a> Names<'a> {
     pub(crate) fn of(cluster: &'a Cluster, network: &'a Network) -> Self {
+        let services = cluster.declared_names(network.id).collect();
+        Self { services, ..Self::of_containers(cluster, network) }
+    }
+
+    /// Like [`of`](Self::of), without the services. Only selectors depend on those.
+    pub(crate) fn of_containers(cluster: &'a Cluster, network: &'a Network) -> Self {
         let endpoints = cluster.endpoints(network.id);
         Self {
             network: &network.name,
             containers: endpoints.map(|placed| placed.endpoint.into()).collect(),
-            services: cluster.declared_names(network.id).collect(),
+            services: BTreeSet::new(),
         }
+    }
+
+    /// Returns the declared services that are `name`, or a bound form of it.
+    pub(crate) fn declared_forms(&self, name: &Label) -> Vec<&'a Label> {
+        service_forms(name, self.services.range::<Label, _>(name..).copied())
     }
 
     /// Returns the record name for a new service `name`.
@@ -120,7 +133,7 @@ impl<'a> Names<'a> {
         };
 
         // A selector matches an alias only through a declared service.
-        let is_declared = self.services.iter().any(|service| is_service_form(service, name));
+        let is_declared = !self.declared_forms(name).is_empty();
         let selected = self.containers.iter().filter(|container| {
             let is_named = container.name == name
                 || container.service == Some(name)
@@ -237,10 +250,19 @@ impl Cluster {
         network: NetworkId,
         name: &Label,
     ) -> Result<Option<&Label>, Refusal> {
-        stored_service(name, self.declared_names(network))
+        stored_service(name, self.declared_forms(network, name))
     }
 
-    pub(crate) fn declared_names(&self, network: NetworkId) -> impl Iterator<Item = &Label> {
+    /// Returns the declared services that are `name`, or a bound form of it.
+    pub(crate) fn declared_forms(&self, network: NetworkId, name: &Label) -> Vec<&Label> {
+        let mut forms = service_forms(name, self.service_names_from(network, name));
+        forms.retain(|form| {
+            self.service(network, form).is_some_and(|service| service.definition().is_some())
+        });
+        forms
+    }
+
+    fn declared_names(&self, network: NetworkId) -> impl Iterator<Item = &Label> {
         let declared = self.services(network).filter(|service| service.definition().is_some());
         declared.map(|service| service.name)
     }
@@ -268,6 +290,18 @@ pub(crate) fn stored_service<'a>(
             Err(Refusal::conflict("name", message))
         }
     }
+}
+
+/// Returns the record names that are `given`, or a bound form of it. `following` has the names from
+/// `given` onwards, in order. Every form starts with `given`, so the search stops after those.
+pub(crate) fn service_forms<'a>(
+    given: &Label,
+    following: impl Iterator<Item = &'a Label>,
+) -> Vec<&'a Label> {
+    following
+        .take_while(|stored| stored.as_str().starts_with(given.as_str()))
+        .filter(|stored| is_service_form(stored, given))
+        .collect()
 }
 
 /// Returns whether `stored` is the record name `given`, or a bound form of it.

@@ -7,15 +7,14 @@
 
 use std::{collections::BTreeSet, mem};
 
-use weft_model::{CollectTree as _, Label, Policy, PolicyAction};
+use weft_model::{CollectTree as _, Label, Policy, PolicyAction, QualifiedName};
 
 use super::{
-    Current, DEFAULT_OWNER, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Problem, of_policy,
+    Current, DEFAULT_OWNER, Existing, Manifest, NetworkEntry, OWNER_LABEL, PolicyKey, Problem,
 };
 use crate::{
     binding::{
-        Container, Names, is_policy_form, is_selector_form, is_service_form, may_bind,
-        stored_policy, stored_service,
+        Container, Names, is_policy_form, is_selector_form, may_bind, stored_policy, stored_service,
     },
     refusal::Refusal,
     request::PolicyFields,
@@ -43,18 +42,20 @@ pub(super) fn bind(manifest: &mut Manifest, current: &Current) -> Result<(), Vec
 fn bind_services(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> Vec<Problem> {
     let names = names(existing, &[]);
     let mut declared = service_names(entry);
-    let own: Vec<&Label> = existing
+    let own: BTreeSet<&Label> = existing
         .services
         .iter()
         .filter(|service| service.labels.get(OWNER_LABEL).is_some_and(|other| other == owner))
         .map(|service| &service.name)
-        .collect();
+        .collect_tree();
 
     let mut problems = Vec::new();
     for (place, service) in &mut entry.services {
         let given = &service.name;
-        let own = own.iter().copied().filter(|name| *name == given || !declared.contains(*name));
-        match meant_service(given, own, existing, owner, &names) {
+        let mut own_forms = names.declared_forms(given);
+        own_forms
+            .retain(|name| own.contains(name) && (*name == given || !declared.contains(*name)));
+        match meant_service(given, own_forms, existing, owner, &names) {
             Ok(meant) if meant == *given => {}
             Ok(meant) if declared.insert(meant.clone()) => service.name = meant,
             Ok(meant) => {
@@ -71,9 +72,9 @@ fn bind_services(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> 
     problems
 }
 
-fn meant_service<'a>(
+fn meant_service(
     given: &Label,
-    own: impl Iterator<Item = &'a Label>,
+    own: Vec<&Label>,
     existing: &Existing,
     owner: &str,
     names: &Names<'_>,
@@ -81,13 +82,13 @@ fn meant_service<'a>(
     if let Some(own) = stored_service(given, own)? {
         return Ok(own.clone());
     }
-    let Some(stored) = stored_service(given, names.services.iter().copied())? else {
+    let Some(stored) = stored_service(given, names.declared_forms(given))? else {
         return names.new_service(given);
     };
 
-    let service = existing.services.iter().find(|service| service.name == *stored);
     if stored != given
-        && let Some(other) = service.and_then(|service| service.labels.get(OWNER_LABEL))
+        && let Some(service) = existing.services.iter().find(|service| service.name == *stored)
+        && let Some(other) = service.labels.get(OWNER_LABEL)
         && is_other_named_owner(other, owner)
     {
         let message = format!(
@@ -106,7 +107,7 @@ fn is_other_named_owner(other: &str, owner: &str) -> bool {
 /// A stored policy of the file's owner.
 struct OwnPolicy {
     policy: Policy,
-    keys: Keys,
+    key: PolicyKey,
     /// Whether the file has the policy with exactly these selectors.
     is_declared: bool,
 }
@@ -114,18 +115,19 @@ struct OwnPolicy {
 fn bind_policies(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> Vec<Problem> {
     let services = Vec::from_iter(service_names(entry));
     let names = names(existing, &services);
-    let declared: Vec<_> = entry.policies.iter().map(|(_, policy)| of_policy(policy)).collect();
+    let declared: BTreeSet<_> =
+        entry.policies.iter().map(|(_, policy)| PolicyKey::of(policy)).collect_tree();
     let stored: Vec<_> = existing.policies.iter().map(|(_, policy)| policy.to_policy()).collect();
 
     let mut own = Vec::new();
     let mut foreign = Vec::new();
     for (name, policy) in &existing.policies {
         if Policy::owner(name) == Some(owner) {
-            let keys = of_policy(policy);
-            let is_declared = declared.contains(&keys);
-            own.push(OwnPolicy { policy: policy.to_policy(), keys, is_declared });
+            let key = PolicyKey::of(policy);
+            let is_declared = declared.contains(&key);
+            own.push(OwnPolicy { policy: policy.to_policy(), key, is_declared });
         } else if Policy::owner(name).is_some_and(|other| is_other_named_owner(other, owner)) {
-            foreign.push((name, of_policy(policy)));
+            foreign.push((name, PolicyKey::of(policy)));
         }
     }
 
@@ -138,11 +140,9 @@ fn bind_policies(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> 
     }
 
     // Drop a policy that now equals an earlier one.
-    let mut seen = Vec::new();
+    let mut seen = BTreeSet::new();
     for (place, policy) in mem::take(&mut entry.policies) {
-        let keys = of_policy(&policy);
-        if !seen.contains(&keys) {
-            seen.push(keys);
+        if seen.insert(PolicyKey::of(&policy)) {
             entry.policies.push((place, policy));
         }
     }
@@ -153,12 +153,12 @@ fn bind_policies(entry: &mut NetworkEntry, existing: &Existing, owner: &str) -> 
 fn meant_policy(
     given: &PolicyFields,
     own: &[OwnPolicy],
-    foreign: &[(&Label, Keys)],
+    foreign: &[(&Label, PolicyKey)],
     stored: &[Policy],
     names: &Names<'_>,
 ) -> Result<PolicyFields, Refusal> {
-    let keys = of_policy(given);
-    let candidates = own.iter().filter(|own| own.keys == keys || !own.is_declared);
+    let key = PolicyKey::of(given);
+    let candidates = own.iter().filter(|own| own.key == key || !own.is_declared);
     if let Some(own) = stored_policy(given, candidates.map(|own| &own.policy))? {
         return Ok(own);
     }
@@ -168,9 +168,9 @@ fn meant_policy(
     };
 
     // Share another owner's bound policy only if the containers lead to the same project.
-    let meant_keys = of_policy(&meant);
+    let meant_key = PolicyKey::of(&meant);
     if meant != *given
-        && let Some((name, _)) = foreign.iter().find(|(_, keys)| *keys == meant_keys)
+        && let Some((name, _)) = foreign.iter().find(|(_, key)| *key == meant_key)
         && !names.new_policy(given).is_ok_and(|new| new == meant)
     {
         let message = format!(
@@ -220,7 +220,7 @@ fn check_project_is_kept(
 fn put_bare_forms_first(entry: &mut NetworkEntry) {
     let services = service_names(entry);
     entry.services.sort_by_cached_key(|(_, service)| {
-        services.range(..&service.name).any(|bare| is_service_form(&service.name, bare))
+        QualifiedName::of_record(&service.name).is_some_and(|name| services.contains(&name.service))
     });
 
     let bare_policies = entry.policies.iter().filter(|(_, policy)| may_bind(policy));

@@ -136,6 +136,16 @@ pub fn of_policy(fields: &PolicyFields) -> Keys {
         .unless_default("audit", policy.audit)
 }
 
+/// The [keys](of_policy) of a policy in a form that can be looked up in a map.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct PolicyKey(String);
+
+impl PolicyKey {
+    pub fn of(fields: &PolicyFields) -> Self {
+        Self(json!(of_policy(fields).0).to_string())
+    }
+}
+
 fn port(&ServicePort { protocol, port, target }: &ServicePort) -> String {
     let target = if port == target { String::new() } else { format!(":{target}") };
     format!("{port}{target}{}", suffix(protocol))

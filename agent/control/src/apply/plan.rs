@@ -11,11 +11,13 @@ use std::{
 };
 
 use serde_json::Value;
-use weft_model::{DockerMode, Family, Label, Labels, Network, Policy, PolicyAction, Publication};
+use weft_model::{
+    CollectTree as _, DockerMode, Family, Label, Labels, Network, Policy, PolicyAction, Publication,
+};
 
 use super::{
     Change, Current, DEFAULT_OWNER, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Options,
-    Place, Problem, Step, Undeclared, keys::of_definition, of_policy, of_service, of_settings,
+    Place, PolicyKey, Problem, Step, Undeclared, keys::of_definition, of_service, of_settings,
     ownership, step::describe,
 };
 use crate::{
@@ -191,8 +193,10 @@ impl<'a> Planner<'a> {
             }
         }
 
-        let policies = existing.into_iter().flat_map(|existing| &existing.policies);
-        let policies: Vec<_> = policies.map(|(name, policy)| (name, of_policy(policy))).collect();
+        let mut policies: BTreeMap<PolicyKey, Vec<&Label>> = BTreeMap::new();
+        for (policy_name, policy) in existing.into_iter().flat_map(|existing| &existing.policies) {
+            policies.entry(PolicyKey::of(policy)).or_default().push(policy_name);
+        }
         for (place, policy) in &entry.policies {
             match validate::policy(policy, &network) {
                 Ok(policy) => self.policy(name, place, PolicyFields::from(&policy), &policies),
@@ -364,12 +368,10 @@ impl<'a> Planner<'a> {
         network: &Label,
         place: &Place,
         policy: PolicyFields,
-        existing: &[(&Label, Keys)],
+        existing: &BTreeMap<PolicyKey, Vec<&Label>>,
     ) {
         let owner = self.manifest.owner();
-        let keys = of_policy(&policy);
-        let equal_policies =
-            existing.iter().filter(|(_, other)| *other == keys).map(|(name, _)| *name);
+        let equal_policies = existing.get(&PolicyKey::of(&policy)).into_iter().flatten().copied();
         // The owner is part of a policy's name, so an adopted policy is removed after this file's
         // copy has been added.
         let (adopted, others): (Vec<_>, Vec<_>) =
@@ -526,10 +528,11 @@ impl<'a> Planner<'a> {
         let network = &existing.network.name;
         let mut kept = Vec::new();
         let declared = entry.iter().flat_map(|entry| &entry.policies);
-        let declared: Vec<_> = declared.map(|(_, policy)| of_policy(policy)).collect();
+        let declared: BTreeSet<_> =
+            declared.map(|(_, policy)| PolicyKey::of(policy)).collect_tree();
 
         for (name, policy) in &existing.policies {
-            if declared.contains(&of_policy(policy)) {
+            if declared.contains(&PolicyKey::of(policy)) {
                 continue;
             }
 

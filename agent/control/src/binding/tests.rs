@@ -75,6 +75,22 @@ fn one_off_container_counts_only_for_policies() {
 }
 
 #[test]
+fn forms_are_found_among_similar_names() {
+    let stored = ["we", "web", "web-1", "web-1.shop", "web.blog", "web.shop", "web2", "www"];
+    let stored = stored.map(record);
+    let network = record("app");
+    let names =
+        Names { network: &network, containers: Vec::new(), services: stored.iter().collect() };
+
+    for given in stored.iter().chain(&[record("w"), record("zoo")]) {
+        let mut expected = Vec::from_iter(names.services.iter().copied());
+        expected.retain(|form| is_service_form(form, given));
+        assert_eq!(names.declared_forms(given), expected, "{given}");
+    }
+    assert_eq!(names.declared_forms(&record("web")).len(), 3);
+}
+
+#[test]
 fn bare_name_means_the_one_stored_service() {
     let meant = |name: &str, stored: &[&str]| {
         let stored: Vec<_> = stored.iter().map(|name| record(name)).collect();
@@ -140,5 +156,5 @@ fn new_allow(containers: &[&str], selector: &str) -> Result<String, Refusal> {
 fn with_names<T>(containers: &[&str], read: impl FnOnce(&Names<'_>) -> T) -> T {
     let descriptions: Vec<_> = containers.iter().map(|text| container(text)).collect();
     let containers = descriptions.iter().map(Container::from).collect();
-    read(&Names { network: &record("app"), containers, services: Vec::new() })
+    read(&Names { network: &record("app"), containers, services: BTreeSet::new() })
 }

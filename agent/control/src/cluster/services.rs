@@ -388,6 +388,17 @@ impl Cluster {
             .map(move |(name, derived)| self.service_view(network, name, derived))
     }
 
+    /// Returns the names of the [`services`](Self::services) from `first` onwards.
+    pub(crate) fn service_names_from<'a>(
+        &'a self,
+        network: NetworkId,
+        first: &Label,
+    ) -> impl Iterator<Item = &'a Label> + use<'a> {
+        let part = self.parts.get(&network);
+        let following = part.map(|part| part.services.current.range::<Label, _>(first..));
+        following.into_iter().flatten().map(|(name, _)| name)
+    }
+
     pub fn service(&self, network: NetworkId, name: &Label) -> Option<ServiceView<'_>> {
         let (name, derived) = self.parts.get(&network)?.services.current.get_key_value(name)?;
         Some(self.service_view(network, name, derived))

@@ -4,7 +4,7 @@ use weft_model::{Label, Network};
 
 use super::Controller;
 use crate::{
-    binding::{Names, is_service_form, stored_service},
+    binding::{Names, service_forms, stored_service},
     refusal::Refusal,
     request::{ServiceKey, ServiceOrder},
 };
@@ -34,7 +34,7 @@ impl Controller {
             }
             *name = stored;
         } else if may_create {
-            *name = Names::of(&self.cache.cluster, network).new_service(name)?;
+            *name = Names::of_containers(&self.cache.cluster, network).new_service(name)?;
         }
         Ok(order)
     }
@@ -42,15 +42,16 @@ impl Controller {
     /// Returns the declared service that `name` means, including local writes that are not published
     /// yet.
     fn stored_service(&self, network: &Network, name: &Label) -> Result<Option<Label>, Refusal> {
-        let written = self.state().services.records.get(&network.id);
-        let written = written.into_iter().flat_map(|records| records.keys());
-        let is_defined = |form: &&Label| {
-            let record = self.record(&ServiceKey { network: network.id, name: (*form).clone() });
-            record.is_some_and(|record| record.defined().is_some())
-        };
+        let mut forms = self.cache.cluster.declared_forms(network.id, name);
+        if let Some(written) = self.state().services.records.get(&network.id) {
+            let following = written.range::<Label, _>(name..).map(|(stored, _)| stored);
+            forms.extend(service_forms(name, following));
+        }
 
-        let candidates = self.cache.cluster.declared_names(network.id).chain(written);
-        let forms = candidates.filter(|form| is_service_form(form, name)).filter(is_defined);
+        forms.retain(|form| {
+            let record = self.record(&ServiceKey { network: network.id, name: Label::clone(form) });
+            record.is_some_and(|record| record.defined().is_some())
+        });
         Ok(stored_service(name, forms)?.cloned())
     }
 }

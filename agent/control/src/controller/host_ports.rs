@@ -41,7 +41,8 @@ impl Controller {
         for request in requests {
             check(network, request)?;
         }
-        choose(requests, scan, self.port_owners(None))
+        let declared = self.declared_ports();
+        choose(requests, scan, self.port_owners(&declared, None))
     }
 }
 

@@ -257,7 +257,8 @@ impl Controller {
                 self.answer(*request, Ok(Answer::Reservation(Reservation { id: *id, ip })));
             }
             PendingRequest::Service(order) => {
-                let key = self.grant_service(*id, order, scan)?;
+                let mut declared = self.declared_ports();
+                let key = self.grant_service(*id, order, scan, &mut declared)?;
                 self.answer(*request, Ok(Answer::Service(key)));
             }
             PendingRequest::Services(orders) => {

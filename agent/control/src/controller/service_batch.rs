@@ -51,9 +51,10 @@ impl Controller {
     ) -> Result<usize, WaitReason> {
         self.prepare_services(orders, waited, scan)?;
 
+        let mut declared = self.declared_ports();
         let mut made = 0;
         for BatchedOrder { lease, order } in orders {
-            match self.grant_service(*lease, order, scan) {
+            match self.grant_service(*lease, order, scan, &mut declared) {
                 Ok(_) => made += 1,
                 // Let the first change wait or time out as it would alone.
                 Err(wait @ WaitReason::Waits { .. }) if made == 0 => return Err(wait),

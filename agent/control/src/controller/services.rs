@@ -18,7 +18,6 @@ use super::{
     port_scan::{PortScan, PortUse},
 };
 use crate::{
-    binding::is_service_form,
     cluster::Cluster,
     projection::{carried, places},
     records::merge::{Edit, merge},
@@ -33,12 +32,14 @@ use crate::{
 
 impl Controller {
     /// Validates a service request, allocates its VIPs and writes the new revision to the state.
-    /// New VIPs are leased under `id`.
+    /// New VIPs are leased under `id`. Adds the service's ports to `declared`, which holds the
+    /// [`declared_ports`](Self::declared_ports), so that a batch need not list them again.
     pub(super) fn grant_service(
         &mut self,
         id: EndpointId,
         order: &ServiceOrder,
         scan: &PortScan,
+        declared: &mut PortIndex<ServiceKey>,
     ) -> Result<ServiceKey, WaitReason> {
         let network = self.network_of(&order.name(), order)?;
         self.check_network(&network)?;
@@ -72,13 +73,17 @@ impl Controller {
         }
         self.check_service_fits(&network, &service, current.as_ref())?;
         let before = base.as_ref().map_or(&[][..], |base| &base.published);
-        self.check_ports_of(&service, before, scan)?;
+        self.check_ports_of(&service, before, scan, declared)?;
 
         self.allocate_vips(id, &vip, &network, &mut service)?;
         // If this request leased new VIPs, record their service so that they can be released later.
         if service.lease.is_some_and(|lease| lease.id == id) {
             let reservation = VipReservation { network: network.id, service: service.name.clone() };
             self.store.state_mut().services.vips.insert(id, reservation);
+        }
+
+        for publication in &service.published {
+            declared.add(publication, &key);
         }
 
         tracing::info!(service = %key.name.as_service(), network = %network.name, "service created or updated");
@@ -233,12 +238,14 @@ impl Controller {
         service: &Service,
         before: &[Publication],
         scan: &PortScan,
+        declared: &PortIndex<ServiceKey>,
     ) -> Result<(), WaitReason> {
         if service.published.is_empty() {
             return Ok(());
         }
 
-        let owner_of = self.port_owners(Some((service.network, &service.name)));
+        let key = ServiceKey { network: service.network, name: service.name.clone() };
+        let owner_of = self.port_owners(declared, Some(&key));
         // First check the ports of weft's own services and containers.
         let already_published = host_ips_by_port(before.iter());
         for entry in &service.published {
@@ -263,26 +270,30 @@ impl Controller {
         if unscanned.is_empty() { Ok(()) } else { Err(WaitReason::PortsUnknown(unscanned)) }
     }
 
-    /// Returns a function that describes the declared service or local endpoint that publishes a
-    /// port, ignoring the service `except`. Ports from labels do not count, because they close when
-    /// a service or an endpoint takes the same port.
-    pub(super) fn port_owners<'a>(
-        &'a self,
-        except: Option<(NetworkId, &Label)>,
-    ) -> impl Fn(&HostPort) -> Option<String> + use<'a> {
-        let mut services = self.cache.cluster.declared_ports();
+    /// Indexes the ports of all declared services. Ports from labels do not count, because they
+    /// close when a service or an endpoint takes the same port.
+    pub(super) fn declared_ports(&self) -> PortIndex<ServiceKey> {
+        let mut declared = self.cache.cluster.declared_ports();
         // Add the local writes, which the cluster lacks until they are on disk.
         for (network, records) in &self.state().services.records {
             for service in records.values().filter_map(|record| record.defined()) {
                 let key = ServiceKey { network: *network, name: service.name.clone() };
-                service.published.iter().for_each(|port| services.add(port, &key));
+                service.published.iter().for_each(|port| declared.add(port, &key));
             }
         }
-        services.retain(|owner| except != Some((owner.network, &owner.name)));
+        declared
+    }
 
+    /// Returns a function that describes the `declared` service or local endpoint that publishes a
+    /// port, ignoring the service `except`.
+    pub(super) fn port_owners<'a>(
+        &'a self,
+        declared: &'a PortIndex<ServiceKey>,
+        except: Option<&'a ServiceKey>,
+    ) -> impl Fn(&HostPort) -> Option<String> + use<'a> {
         let containers = PortIndex::of_containers(self.state());
         move |port| {
-            let of_service = services.get(port).map(|owner| {
+            let of_service = declared.get_if(port, |owner| Some(owner) != except).map(|owner| {
                 format!(
                     "service {} in network {}",
                     owner.name.as_service(),
@@ -440,8 +451,7 @@ fn find_service<'a>(
             || scope.as_ref().is_some_and(|scope| scope.includes(endpoint))
     };
     let has_service = |network: &&Arc<Network>| {
-        let is_declared =
-            cluster.declared_names(network.id).any(|form| is_service_form(form, name));
+        let is_declared = !cluster.declared_forms(network.id, name).is_empty();
         if is_declared
             || cluster.service(network.id, name).is_some_and(|view| view.is_from_labels())
         {

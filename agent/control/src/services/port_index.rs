@@ -27,23 +27,31 @@ struct OwnedRange<T> {
 impl<T> PortIndex<T> {
     /// Returns the first owner of a port that overlaps `port`.
     pub fn get(&self, port: &HostPort) -> Option<&T> {
-        self.within(*port, port.port)
+        self.get_if(port, |_| true)
+    }
+
+    /// Like [`get`](Self::get), among the owners that `counts` accepts.
+    pub(crate) fn get_if(&self, port: &HostPort, counts: impl Fn(&T) -> bool) -> Option<&T> {
+        self.within(*port, port.port, counts)
     }
 
     /// Returns the owner of a port that overlaps any host port of `publication`.
     pub fn overlapping(&self, publication: &Publication) -> Option<&T> {
         let Publication { host_ip, protocol, port, .. } = *publication;
         let last = publication.ports().last.get();
-        host_ports(host_ip, protocol, port.get()).find_map(|first| self.within(first, last))
+        host_ports(host_ip, protocol, port.get())
+            .find_map(|first| self.within(first, last, |_| true))
     }
 
     /// Returns the owner of a port from `first` to `last`. Single ports take precedence over ranges.
-    fn within(&self, first: HostPort, last: u16) -> Option<&T> {
+    fn within(&self, first: HostPort, last: u16, counts: impl Fn(&T) -> bool) -> Option<&T> {
         let shares_address =
             |other: &HostPort| overlap(other, &HostPort { port: other.port, ..first });
 
         let singles = self.singles.range((first.protocol, first.port)..=(first.protocol, last));
-        let single = singles.flat_map(|(_, ports)| ports).find(|(port, _)| shares_address(port));
+        let single = singles
+            .flat_map(|(_, ports)| ports)
+            .find(|(port, owner)| shares_address(port) && counts(owner));
         if let Some((_, owner)) = single {
             return Some(owner);
         }
@@ -51,7 +59,7 @@ impl<T> PortIndex<T> {
         self.ranges
             .iter()
             .filter(|range| range.first.port <= last && first.port <= range.last)
-            .find(|range| shares_address(&range.first))
+            .find(|range| shares_address(&range.first) && counts(&range.owner))
             .map(|range| &range.owner)
     }
 
@@ -72,11 +80,6 @@ impl<T> PortIndex<T> {
                 self.insert(first, owner.clone());
             }
         }
-    }
-
-    pub(crate) fn retain(&mut self, keep: impl Fn(&T) -> bool) {
-        self.singles.values_mut().for_each(|ports| ports.retain(|(_, owner)| keep(owner)));
-        self.ranges.retain(|range| keep(&range.owner));
     }
 }
 

@@ -12,7 +12,7 @@ use toml::{
     de::{DeTable, DeValue},
 };
 use weft_control::{
-    apply::{Audit, Manifest, NetworkEntry, Place, Problem, of_policy},
+    apply::{Audit, Manifest, NetworkEntry, Place, PolicyKey, Problem},
     limits::MAX_POLICIES,
     request::{CreateService, PolicyFields},
 };
@@ -174,8 +174,8 @@ impl Reader {
         for table in tables {
             let Some((place, policy)) = self.policy(network, table) else { continue };
             for policy in self.expand(table, &policy) {
-                let keys = format!("{:?}", of_policy(&policy));
-                if seen.contains(&keys) {
+                let key = PolicyKey::of(&policy);
+                if seen.contains(&key) {
                     continue;
                 }
 
@@ -187,7 +187,7 @@ impl Reader {
                     self.report(table.span(), message);
                     return policies;
                 }
-                seen.insert(keys);
+                seen.insert(key);
                 policies.push((place.clone(), policy));
             }
         }

@@ -1,7 +1,9 @@
 //! Finds the declarations of a valid file that may not have the intended effect.
 
+use std::collections::BTreeMap;
+
 use weft_api::types::DryRunOutcome;
-use weft_control::apply::{Manifest, NetworkEntry, Plan, Problem, Undeclared, of_policy};
+use weft_control::apply::{Manifest, NetworkEntry, Plan, PolicyKey, Problem, Undeclared};
 use weft_shell::command;
 
 use crate::networks::policy::open_family;
@@ -39,17 +41,16 @@ fn of_policies(entry: &NetworkEntry, outcome: &DryRunOutcome) -> Vec<Problem> {
     let name = &entry.request.name;
     let resulting: Vec<_> =
         outcome.policies.iter().filter(|status| status.network == *name).cloned().collect();
-    let resulting_keys: Vec<_> = resulting.iter().map(|status| of_policy(&status.policy)).collect();
+    let mut by_key = BTreeMap::new();
+    for status in &resulting {
+        by_key.entry(PolicyKey::of(&status.policy)).or_insert(status);
+    }
 
     let mut problems = Vec::new();
     for (place, policy) in &entry.policies {
         // Find this policy in the dry run's result, which has the number of containers that it
         // matches.
-        let declared_keys = of_policy(policy);
-        let Some(index) = resulting_keys.iter().position(|keys| *keys == declared_keys) else {
-            continue;
-        };
-        let status = &resulting[index];
+        let Some(status) = by_key.get(&PolicyKey::of(policy)) else { continue };
 
         for (key, selector, count) in
             [("from", &policy.from, status.sources), ("to", &policy.to, status.destinations)]

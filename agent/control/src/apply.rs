@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use weft_model::{Label, Network};
 
+pub(crate) use self::batch::within_size_limit;
 pub use self::{
     batch::Batch,
     keys::{Keys, PolicyKey, of_network, of_policy, of_service, of_settings},

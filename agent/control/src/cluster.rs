@@ -203,6 +203,13 @@ impl Cluster {
         cluster.award_declared_ports().award_label_ports()
     }
 
+    /// Lists a new `network` without deriving its state, so that the next definition avoids its
+    /// name, VNI and subnets. The cluster must be [renewed](Self::renew) before any other use.
+    pub(crate) fn list_network(&mut self, network: Network) {
+        self.names.insert(network.name.clone(), network.id);
+        self.networks.insert(network.id, Arc::new(network));
+    }
+
     /// Returns the derived state of `network`. The pointer changes whenever the state does.
     pub(crate) fn part(&self, network: NetworkId) -> Option<&Arc<NetworkState>> {
         self.parts.get(&network)

@@ -22,8 +22,8 @@ use crate::{cluster::Cluster, records::publisher::routes::MIN_ROUTE_PREFIX_LEN};
 pub struct AddressPlan {
     /// The ranges that the site uses, each with the fit of a candidate that overlaps it.
     site: BTreeSet<(Fit, IpNet)>,
-    /// The subnets of weft's networks.
-    subnets: Vec<IpNet>,
+    /// The addresses of weft's IPv4 subnets, as sorted ranges that do not overlap.
+    subnets: Vec<Ipv4Net>,
 }
 
 /// How well a range fits the site, from best to worst.
@@ -59,9 +59,10 @@ impl AddressPlan {
         nodes: impl Iterator<Item = &'a Node>,
         networks: impl Iterator<Item = &'a Network>,
     ) -> Self {
-        let subnets = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet.net());
+        let pools = networks.flat_map(|network| &network.pools);
+        let subnets: Vec<Subnet> = pools.map(|pool| pool.subnet).collect();
         let site = DOCKER_POOLS.map(|pool| (Fit::Pooled, pool.into())).into();
-        let mut plan = Self { site, subnets: subnets.collect() };
+        let mut plan = Self { site, subnets: Vec::new() }.besides(&subnets);
 
         for node in nodes {
             plan.avoid(node.resolvers.iter().chain(&node.addresses).copied().map(IpNet::from));
@@ -86,7 +87,12 @@ impl AddressPlan {
     /// Adds `subnets` to the subnets of existing networks, so that automatic choices avoid them
     /// too.
     pub(crate) fn besides(mut self, subnets: &[Subnet]) -> Self {
-        self.subnets.extend(subnets.iter().map(|subnet| subnet.net()));
+        for subnet in subnets {
+            if let IpNet::V4(net) = subnet.net() {
+                self.subnets.push(net);
+            }
+        }
+        self.subnets = Ipv4Net::aggregate(&self.subnets);
         self
     }
 
@@ -146,7 +152,8 @@ impl AddressPlan {
     }
 
     fn has_network_in(&self, range: Ipv4Net) -> bool {
-        self.subnets.iter().any(|subnet| overlaps(range.into(), *subnet))
+        let below = self.subnets.partition_point(|subnet| subnet.broadcast() < range.network());
+        self.subnets.get(below).is_some_and(|next| next.network() <= range.broadcast())
     }
 }
 

@@ -123,7 +123,7 @@ fn leading_removals(changes: &[Change], network: &Label, action: Option<&str>) -
 }
 
 /// Returns the changes from the start of the list that together fit in `MAX_RECORD_BYTES`.
-fn within_size_limit(changes: &[Change]) -> impl Iterator<Item = &Change> {
+pub(crate) fn within_size_limit(changes: &[Change]) -> impl Iterator<Item = &Change> {
     changes.iter().scan(0, |bytes, change| {
         *bytes += size(change);
         (*bytes <= MAX_RECORD_BYTES).then_some(change)

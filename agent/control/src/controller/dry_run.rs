@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use rand::RngExt as _;
-use weft_model::CollectTree as _;
+use weft_model::{CollectTree as _, Driver};
 
 use super::{
     Config, Controller, DELEGATION_DEADLINE, Host, Start,
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     addresses::nat_addresses::NatSettings,
-    apply::{Batch, Change},
+    apply::{Batch, Change, within_size_limit},
     cluster::Cluster,
     refusal::Refusal,
     request::{Answer, Request, RequestId},
@@ -78,6 +78,7 @@ impl DryRun {
             Now { unix: now.unix, ..Now::default() },
         )
         .expect("the state comes from a running controller");
+        core.now = now;
         core.cache = cache;
         core.host = host;
         core.store.changes = Changes::all();
@@ -93,6 +94,11 @@ impl DryRun {
     /// Fails if the real controller would refuse the first change.
     pub fn advance(&mut self, changes: &[Change], inspect: Inspect<'_>) -> Result<usize, Refusal> {
         let Some(first) = changes.first() else { return Ok(0) };
+        let created = self.create_networks(changes, inspect);
+        if created > 0 {
+            return Ok(created);
+        }
+
         // If the batch applies no change, try the first change alone, because only a batch of new
         // policies reports the reason for a refusal.
         match Batch::first_of(changes).and_then(|batch| self.ask_batch(batch, inspect)) {
@@ -100,6 +106,31 @@ impl DryRun {
             Some(Err(refusal)) if matches!(first, Change::AddPolicy { .. }) => Err(refusal),
             _ => self.change(first.clone(), inspect).map(|()| 1),
         }
+    }
+
+    /// Creates the overlay networks at the start of `changes` until one is refused, and returns
+    /// their number. A reconcile pass visits every network, so they share one.
+    fn create_networks(&mut self, changes: &[Change], inspect: Inspect<'_>) -> usize {
+        // The quota counts only published records, so near its limit each network needs a pass.
+        if !self.core.has_spare_quota() {
+            return 0;
+        }
+
+        let mut created = 0;
+        for change in within_size_limit(changes) {
+            let Change::CreateNetwork(request) = change else { break };
+            if request.driver != Driver::Overlay || self.core.create_in_batch(request).is_err() {
+                break;
+            }
+            created += 1;
+        }
+
+        if created > 0 {
+            // The step executes the effects of the pass.
+            self.core.reconcile();
+            self.step(Event::Tick, inspect);
+        }
+        created
     }
 
     /// Sends `batch` to the copy, and ends its wait as [`change`](Self::change) does.

@@ -1,6 +1,6 @@
 //! Creates, encrypts and removes networks, and cleans up the state of removed networks.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use weft_model::{CollectTree as _, Label, Macvlan, Network, NetworkId};
 use weft_shell::command;
@@ -47,6 +47,14 @@ impl Controller {
         });
         let created = defined.map(|network| Answer::Network(self.add_network(network)));
         self.answer(id, created);
+    }
+
+    /// Creates an overlay network, and lets the caller create the next one before it reconciles.
+    pub(super) fn create_in_batch(&mut self, request: &CreateNetwork) -> Result<(), Refusal> {
+        let network = self.define(request)?;
+        Arc::make_mut(&mut self.cache.cluster).list_network(network.clone());
+        self.add_network(network);
+        Ok(())
     }
 
     /// Validates `request` and returns the new network's definition, without storing it.

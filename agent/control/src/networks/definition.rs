@@ -411,10 +411,9 @@ pub fn unique_local(id: NetworkId) -> Subnet {
 }
 
 fn free_vni(id: NetworkId, cluster: &Cluster) -> Vni {
-    let taken: BTreeSet<Vni> = cluster.networks().map(|network| network.vni).collect_tree();
     (0..)
         .map(|attempt| Vni::derive(id, attempt))
-        .find(|vni| !taken.contains(vni))
+        .find(|vni| cluster.networks().all(|network| network.vni != *vni))
         .expect("the candidates are unbounded")
 }
 

@@ -72,6 +72,20 @@ fn subnet_follows_the_name_among_several_nodes() {
 }
 
 #[test]
+fn search_finds_every_overlap_with_nested_and_adjacent_subnets() {
+    let subnets = ["10.0.9.0/24", "10.0.0.0/22", "10.0.1.0/24", "10.0.8.0/24", "10.0.5.16/28"];
+    let subnets = subnets.map(|text| text.parse::<Subnet>().unwrap());
+    let plan = AddressPlan::of(&Cluster::default(), Carriers::All).besides(&subnets);
+
+    for len in 19..=29 {
+        for range in net_v4([10, 0, 0], 19).subnets(len).unwrap() {
+            let expected = subnets.iter().any(|subnet| overlaps(range.into(), subnet.net()));
+            assert_eq!(plan.has_network_in(range), expected, "{range}");
+        }
+    }
+}
+
+#[test]
 fn hundred_networks_get_large_subnets() {
     for ranges in [&[][..], &["10.0.0.0/8"]] {
         let mut networks: Vec<Network> = Vec::new();

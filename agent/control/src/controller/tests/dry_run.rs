@@ -80,6 +80,29 @@ fn batches_keep_the_order_and_stop_at_the_limit() {
 }
 
 #[test]
+fn batched_networks_equal_those_created_one_by_one() {
+    let create =
+        |n: usize| from_value(json!({"create_network": {"name": format!("n{n}")}})).unwrap();
+    // The last change repeats a name. Some of the names lead to the same subnet.
+    let changes: Vec<Change> = (0..40).chain([7]).map(create).collect();
+    let definitions = |copy: &DryRun| Vec::from_iter(copy.cluster().networks().cloned());
+
+    for count in [1, 3] {
+        let mut hosts = Hosts::new(count);
+        let mut singly = DryRun::new(hosts.fork(1));
+        for change in &changes[..40] {
+            singly.change(change.clone(), &scan).unwrap();
+        }
+        let refusal = singly.change(changes[40].clone(), &scan).unwrap_err();
+
+        let mut batched = DryRun::new(hosts.fork(1));
+        assert_eq!(batched.advance(&changes, &scan), Ok(40));
+        assert_eq!(batched.advance(&changes[40..], &scan), Err(refusal));
+        assert_eq!(definitions(&batched), definitions(&singly));
+    }
+}
+
+#[test]
 fn batch_is_judged_by_the_result_of_its_list() {
     let mut hosts = Hosts::new(1);
     let network: Change = from_value(json!({"create_network": {"name": "app"}})).unwrap();

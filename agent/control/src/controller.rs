@@ -158,6 +158,9 @@ pub struct Controller {
     exits: Exits,
     probation: Probation,
     outputs: Outputs,
+    /// In a dry run, a network whose automatic VIPs are certain to be available. They get a
+    /// placeholder instead of an address.
+    assumes_vips_in: Option<NetworkId>,
     effects: Vec<Effect>,
 }
 
@@ -222,6 +225,7 @@ impl Controller {
             exits: Exits::default(),
             probation: Probation::new(me),
             outputs,
+            assumes_vips_in: None,
             effects: Vec::new(),
             config,
             nat,

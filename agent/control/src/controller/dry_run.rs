@@ -99,6 +99,8 @@ impl DryRun {
             return Ok(created);
         }
 
+        self.core.assumes_vips_in = self.core.network_with_enough_vips(changes, &self.waived);
+
         // If the batch applies no change, try the first change alone, because only a batch of new
         // policies reports the reason for a refusal.
         match Batch::first_of(changes).and_then(|batch| self.ask_batch(batch, inspect)) {

@@ -7,8 +7,9 @@ use std::{borrow::Cow, collections::BTreeSet, net::IpAddr, sync::Arc};
 use weft_desired::HostPort;
 use weft_ipam::Ask;
 use weft_model::{
-    CollectTree as _, Endpoint, EndpointId, Family, Label, Network, NetworkId, NetworkSettings,
-    Publication, PublishMode, QualifiedName, Service, ServiceRecord, ServiceState, VipLease,
+    AddressGrant, CollectTree as _, Endpoint, EndpointId, Family, Label, Network, NetworkId,
+    NetworkSettings, Publication, PublishMode, QualifiedName, Service, ServiceRecord, ServiceState,
+    Unit, VipLease,
 };
 
 use super::{
@@ -222,8 +223,15 @@ impl Controller {
         for pool in &network.pools {
             let family = pool.subnet.family();
             let asked = fixed.iter().copied().find(|ip| Family::of(*ip) == family);
-            let ask = asked.map_or(Ask::Any(family), Ask::Fixed);
-            grants.push(self.allocate(network, id, ask)?);
+            let grant = match asked {
+                Some(ip) => self.allocate(network, id, Ask::Fixed(ip))?,
+                // No node accepts the gateway as a VIP, but the record gets its real size.
+                None if self.assumes_vips_in == Some(network.id) => {
+                    AddressGrant { ip: pool.gateway, unit: Unit::Address(pool.gateway), seq: 0 }
+                }
+                None => self.allocate(network, id, Ask::Any(family))?,
+            };
+            grants.push(grant);
         }
         service.vips = grants;
         service.lease = Some(VipLease { node: self.config.host.me, id });

@@ -17,6 +17,7 @@ use super::{
     service_batch::Preview,
 };
 use crate::{
+    apply::Change,
     refusal::{Refusal, RefusalKind},
     request::{ServiceOrder, Vip},
 };
@@ -38,6 +39,31 @@ struct WaitingOrder<'a> {
 }
 
 impl Controller {
+    /// Returns the network of the service that `changes` start with, if it has a free address for
+    /// every one of them. Allocating its VIPs, each in time proportional to the number of leases,
+    /// could then cause no refusal.
+    pub(super) fn network_with_enough_vips(
+        &self,
+        changes: &[Change],
+        waived: &WaivedVips,
+    ) -> Option<NetworkId> {
+        let Change::CreateService(first) = changes.first()? else { return None };
+        let network = self.cache.cluster.find_network(&first.network)?;
+        // An automatic VIP may take the address that a later change asks for.
+        if self.spaces.of(network.id).is_none() || changes.iter().any(has_fixed_vip) {
+            return None;
+        }
+
+        let none_waived = Waived::default();
+        let has_room = network.pools.iter().all(|pool| {
+            let family = pool.subnet.family();
+            let in_subnet = waived.0.get(&(network.id, family)).unwrap_or(&none_waived);
+            let free = self.free_addresses(network, family, in_subnet, changes.len());
+            free.len() >= in_subnet.dynamic + changes.len()
+        });
+        has_room.then_some(network.id)
+    }
+
     /// Lets the pending changes to services do without the VIPs for which they wait, and adds those
     /// to `waived`. Fails at the first change that does not fit in its subnet, which keeps waiting.
     pub(super) fn waive_awaited_vips(&mut self, waived: &mut WaivedVips) -> Result<(), Refusal> {
@@ -110,6 +136,14 @@ impl Controller {
         let machine = self.spaces.of(network.id).expect("a VIP was requested from this machine");
         let free = machine.obtainable(family, &view).filter(|ip| !waived.fixed.contains(ip));
         free.take(waived.dynamic + more).collect()
+    }
+}
+
+fn has_fixed_vip(change: &Change) -> bool {
+    match change {
+        Change::CreateService(service) => matches!(service.vip, Vip::Addresses(_)),
+        Change::UpdateService { update, .. } => matches!(update.vip, Some(Vip::Addresses(_))),
+        _ => false,
     }
 }
 

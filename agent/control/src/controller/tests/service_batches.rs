@@ -111,6 +111,21 @@ fn dry_run_counts_fixed_vips_and_still_checks_them() {
 }
 
 #[test]
+fn dry_run_allocates_vips_only_if_a_refusal_can_depend_on_them() {
+    let mut hosts = Hosts::new(1);
+    let app = create_app(&mut hosts, "10.9.0.0/29");
+    let mut allocated = |changes: &[Change]| {
+        let mut copy = DryRun::new(hosts.fork(1));
+        assert_eq!(copy.advance(changes, &|_| None), Ok(5));
+        copy.cluster().services(app).flat_map(|service| service.vips).count()
+    };
+
+    assert_eq!(allocated(&dynamic(5)), 0);
+    assert_eq!(allocated(&dynamic(6)), 5);
+    assert_eq!(allocated(&[fixed([6]), dynamic(4)].concat()), 5);
+}
+
+#[test]
 fn dry_run_of_a_lone_host_finds_the_end_of_the_subnet() {
     let mut hosts = Hosts::new(1);
     // The subnet has five addresses besides its gateway.

@@ -4,8 +4,9 @@
 //! alike. Each figure is a median, which omits the turns that coincide with a periodic resync.
 
 mod apply;
+mod dry_run;
 
-use std::{iter::zip, time::Duration};
+use std::{fmt::Write as _, fs, iter::zip, time::Duration};
 
 use anyhow::Context as _;
 use serde_json::{Value, json};
@@ -19,12 +20,18 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let attach = compare("attach_beside_400_containers", &labs, attach_and_detach)?;
     labs.into_iter().for_each(Lab::finish);
 
+    let labs = [with_policies(200)?, with_policies(2000)?];
+    let filtered = compare("attach_beside_2000_policies", &labs, attach_and_detach)?;
+    labs.into_iter().for_each(Lab::finish);
+
     let labs = [with_networks(5)?, with_networks(50)?];
     let policy = compare("policy_in_50_networks", &labs, add_and_remove_policy)?;
     let service = compare("service_in_50_networks", &labs, update_service)?;
     labs.into_iter().for_each(Lab::finish);
 
-    super::check(&[attach, policy, service, apply::run()?])
+    let mut figures = vec![attach, filtered, policy, service, apply::run()?];
+    figures.extend(dry_run::run()?);
+    super::check(&figures)
 }
 
 /// Builds a cluster with one network, and `count` containers on its first host.
@@ -37,6 +44,29 @@ fn with_containers(count: usize) -> anyhow::Result<Lab> {
     }
     lab.host(2).sh(&run(&count))?;
     lab.host(1).sh("ip netns add spare")?;
+    Ok(lab)
+}
+
+/// Builds a cluster with one network, and `count` policies between the containers of its second
+/// host. Each policy allows or denies one port.
+fn with_policies(count: usize) -> anyhow::Result<Lab> {
+    let lab = with_containers(1)?;
+    for group in 0..GROUPS {
+        let options = format!("--network n0 --name g{group} --label group=g{group}");
+        lab.host(2).weft(&format!("run {options} -d -- sleep 1d"))?.ok()?;
+    }
+
+    let mut text = "[network.n0]\n".to_owned();
+    for n in 0..count {
+        let action = ["allow", "deny"][n % 2];
+        let from = n % GROUPS;
+        let to = n / GROUPS % GROUPS;
+        writeln!(text, "[[network.n0.policy]]\naction = \"{action}\"\nport = {}", 1000 + n)?;
+        writeln!(text, "from = \"group=g{from}\"\nto = \"group=g{to}\"")?;
+    }
+    let path = lab.host(1).dir().join("policies.toml");
+    fs::write(&path, text)?;
+    lab.host(1).weft(&format!("apply -f {}", path.display()))?.ok()?;
     Ok(lab)
 }
 
@@ -126,6 +156,8 @@ fn cpu_millis(labs: &[Lab; 2]) -> anyhow::Result<Vec<f64>> {
 }
 
 const MAX_RATIO: f64 = 4.0;
+/// The number of containers that the policies of [`with_policies`] select.
+const GROUPS: usize = 20;
 const ROUNDS: usize = 31;
 /// The time in which the agents finish the work that follows a response.
 const AFTERMATH: Duration = Duration::from_millis(250);

@@ -429,16 +429,18 @@ impl<'a> OwnHost<'a> {
 /// The names of some of a network's policies.
 type Names<'a> = BTreeSet<&'a Label>;
 
-/// The policies between endpoints, grouped by the selector of one end. Many policies share a
-/// selector, which is then tested only once for each endpoint.
+/// Policies, grouped by the selector of one end. Many policies share a selector, which is then
+/// tested only once for each endpoint.
 type BySelector<'a> = BTreeMap<&'a Selector, Vec<(&'a Label, &'a Policy)>>;
 
 /// A network's policies, with the cluster state that their selectors refer to.
 struct Policies<'a> {
     cluster: &'a Cluster,
     by_name: BTreeMap<&'a Label, &'a Policy>,
+    /// The policies between endpoints, by each of their ends.
     by_source: BySelector<'a>,
     by_destination: BySelector<'a>,
+    egress_by_source: BySelector<'a>,
     own_host: Option<OwnHost<'a>>,
 }
 
@@ -450,13 +452,17 @@ impl<'a> Policies<'a> {
     ) -> Self {
         let mut by_source = BySelector::new();
         let mut by_destination = BySelector::new();
+        let mut egress_by_source = BySelector::new();
         for (&name, &policy) in &by_name {
             if let Some(destination) = policy.destination() {
                 by_source.entry(&policy.from).or_default().push((name, policy));
                 by_destination.entry(destination).or_default().push((name, policy));
             }
+            if policy.is_egress() {
+                egress_by_source.entry(&policy.from).or_default().push((name, policy));
+            }
         }
-        Self { cluster, by_name, by_source, by_destination, own_host }
+        Self { cluster, by_name, by_source, by_destination, egress_by_source, own_host }
     }
 
     /// Returns whether any policy denies connections from one endpoint to another.

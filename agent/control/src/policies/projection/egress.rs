@@ -15,9 +15,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::{Decision, EgressConnection, EgressPolicy, Verdict};
-use weft_model::{
-    CollectTree as _, Egress, Endpoint, Label, Match, Network, Node, Policy, PolicyPorts,
-};
+use weft_model::{CollectTree as _, Egress, Endpoint, Label, Network, Node, Policy, PolicyPorts};
 
 use super::{
     Names, Policies,
@@ -126,9 +124,7 @@ impl<'a> Source<'a> {
         published: &PublishedPorts<'a>,
         endpoint: Option<&Endpoint>,
     ) -> Self {
-        let for_egress = policies.applying(|policy| {
-            if policy.is_egress() { policies.test(&policy.from, endpoint) } else { Match::No }
-        });
+        let for_egress = policies.selecting(&policies.egress_by_source, endpoint);
         let for_endpoints = policies.with_source(endpoint);
         let paths = published.restrictions(policies, &for_endpoints, endpoint);
         Self { policies: for_egress, paths }

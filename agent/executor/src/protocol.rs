@@ -97,6 +97,7 @@ requests! {
     files::WriteFiles -> (),
     files::RemoveFiles -> (),
     files::CreateDirectory -> (),
+    files::ExcludeFromGit -> (),
     files::DescribeFiles -> Option<files::Description>,
     files::ListFiles -> crate::paths::Paths,
     files::ChecksumRecord -> String,

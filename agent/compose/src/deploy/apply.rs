@@ -74,7 +74,7 @@ async fn take_steps(
     execution: &Execution<'_>,
 ) -> anyhow::Result<()> {
     drain::undo_all(execution.agent, session).await;
-    preparation::hide_placeholders(&deployment.release)?;
+    session.on_each(|host| preparation::hide_placeholders(&deployment.release, host))?;
     records::begin(deployment, session)?;
     let staging = preparation::prepare(deployment, session, execution.consent)?;
 

@@ -133,14 +133,6 @@ impl Git {
         Ok(ignored)
     }
 
-    /// Makes Git ignore `path` in this checkout, whatever its type. A rule such as `data/` matches
-    /// only a directory.
-    pub(crate) fn exclude(&self, path: &Path) -> anyhow::Result<()> {
-        let top = self.top_of(path);
-        let excluded = self.repositories[top].exclude(path.strip_prefix(top)?);
-        excluded.with_context(|| format!("cannot add {} to .git/info/exclude", path.display()))
-    }
-
     /// Adds the files of the repository at `top`, and those of its submodules.
     fn add(&mut self, top: PathBuf, repository: Repository) -> anyhow::Result<()> {
         for entry in repository.staged()? {

@@ -2,6 +2,7 @@
 
 mod describe;
 mod directory;
+mod exclude;
 mod install;
 mod record;
 mod text;

@@ -67,6 +67,13 @@ pub struct CreateDirectory {
     pub modes: Vec<u32>,
 }
 
+/// Makes Git ignore those of `paths` that are in a checkout, without changing a tracked file.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ExcludeFromGit {
+    pub directory: String,
+    pub paths: Paths,
+}
+
 /// Describes those of `paths` that exist. A placeholder counts as missing.
 ///
 /// Returns `None` only if the host cannot use the `recorded` versions, as on a file server.

@@ -14,7 +14,7 @@ pub(super) const COMMIT: &str = "git add -A; git -c user.name=operator -c user.e
 
 /// Lets `weft compose deploy` log in to the servers of [`start_ssh`].
 pub(crate) const USE_SSH: &str =
-    "export WEFT_SSH='ssh -F /var/lib/ssh-host/ssh_config'; unset SUDO_UID";
+    "export WEFT_SSH='ssh -F /var/lib/ssh-host/ssh_config'; unset SUDO_UID SUDO_USER";
 
 /// The operator is root, has a Docker login of its own, and uses Git in admin's directory.
 const OPERATOR: &str = "export DOCKER_CONFIG=/var/lib/ssh-host/docker \

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use weft_executor::protocol::{
     data::RemovePlaceholder,
     docker::{CreateNetwork, CreateVolume},
-    files::{CreateDirectory, FileText, RemoveFiles, WriteFiles},
+    files::{CreateDirectory, ExcludeFromGit, FileText, RemoveFiles, WriteFiles},
     images::RemoveDrafts,
 };
 
@@ -37,19 +37,17 @@ use crate::{
         },
         progress::failed,
     },
-    read::{git::Git, project::Project},
+    read::project::Project,
 };
 
-/// Makes Git ignore the placeholders in this host's checkout. If one were committed, Git would
-/// later restore it by deleting the data in its place.
-pub(super) fn hide_placeholders(release: &Release<'_>) -> anyhow::Result<()> {
-    let Facts { fleet, files, .. } = release.facts;
-    let paths = release.data.placeholders(fleet.here);
-    if paths.is_empty() || files.directory.tracked.is_none() {
+/// Makes Git ignore the placeholders on `host`, in case its directory is a checkout.
+pub(super) fn hide_placeholders(release: &Release<'_>, host: &LiveHost<'_>) -> anyhow::Result<()> {
+    let paths = release.data.placeholders(host.id);
+    if paths.is_empty() {
         return Ok(());
     }
-    let Some(git) = Git::open(&fleet.workspace.directory)? else { return Ok(()) };
-    paths.iter().try_for_each(|path| git.exclude(path))
+    host.call(ExcludeFromGit { directory: host.directory.clone(), paths })
+        .with_context(|| failed(&host.name, "hiding the placeholders from Git"))
 }
 
 /// Returns the parts of the release that the hosts get during the rollout. Unless the release is

@@ -124,6 +124,20 @@ impl DataPlan {
         paths
     }
 
+    /// Returns the data inside directories of files that is empty on `from`, and that starts on `to`.
+    /// No move brings it, and Docker creates only the paths that are mounted themselves.
+    pub(crate) fn empty_inner_data(&self, from: NodeId, to: NodeId) -> Paths {
+        let mut paths = Paths::default();
+        for Surveyed { item, usage, situation, .. } in self.items_with(to, Action::Open) {
+            let Item::ProjectPath(path) = item else { continue };
+            let is_empty = situation.hosts[&from].content == Content::Empty;
+            if usage.is_inner && is_empty && situation.hosts[&to].content == Content::Missing {
+                paths.insert(dotted(path));
+            }
+        }
+        paths
+    }
+
     /// Returns whether any service must stop for its data.
     pub(crate) fn needs_fence(&self) -> bool {
         self.items.iter().any(|surveyed| surveyed.plan.needs_fence())

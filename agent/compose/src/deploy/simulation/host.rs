@@ -133,7 +133,7 @@ impl Host {
     fn read_system(&self, request: &Request) -> Option<Response> {
         Some(match request {
             Request::Lock(_) => respond(LockResult::Acquired),
-            Request::Ping(_) => respond(()),
+            Request::Ping(_) | Request::ExcludeFromGit(_) => respond(()),
             Request::FindBridgeRule(_) => respond(None::<String>),
             Request::InspectHost(_) => respond(self.inspection()),
             _ => return None,

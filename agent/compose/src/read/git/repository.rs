@@ -107,27 +107,6 @@ impl Repository {
         self.paths(self.git(&[CHECK_IGNORE, "-z", "--stdin"]), &request)
     }
 
-    /// Adds `path` to the ignore rules that are not committed, unless they have it.
-    pub(super) fn exclude(&self, path: &Path) -> anyhow::Result<()> {
-        let mut pattern = String::from("/");
-        let from_top = self.directory.strip_prefix(&self.top)?.join(path);
-        for letter in from_top.to_string_lossy().chars() {
-            if r"\*?[ ".contains(letter) {
-                pattern.push('\\');
-            }
-            pattern.push(letter);
-        }
-
-        // Let the owner write the file, because root would follow a link that the owner has put there.
-        let file = self.text(&["rev-parse", "--git-path", "info/exclude"])?;
-        let mut shell = Command::new("sh");
-        shell.current_dir(&self.directory).args(["-c", ADD_LINE, "sh", &pattern, file.trim_end()]);
-        if geteuid().is_root() {
-            shell.uid(self.owner.uid).gid(self.owner.gid);
-        }
-        self.run(shell, b"").map(drop)
-    }
-
     /// Puts `files` in a temporary index. That has neither times nor flags, so Git must read them.
     fn compare_contents(&self, files: &[&Staged]) -> anyhow::Result<Paths> {
         let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -240,9 +219,6 @@ fn fields(output: &[u8]) -> impl Iterator<Item = &[u8]> {
     output.split(|byte| *byte == 0).filter(|field| !field.is_empty())
 }
 
-/// Appends the line `$1` to the file `$2`, unless that has it.
-const ADD_LINE: &str =
-    r#"grep -qsxF -e "$1" "$2" || { mkdir -p "${2%/*}" && printf '\n%s\n' "$1" >>"$2"; }"#;
 /// Exits with status 1 if it finds nothing.
 const CHECK_IGNORE: &str = "check-ignore";
 /// Turns off whatever would hide an edit, count a mode as one, or act on the temporary index.

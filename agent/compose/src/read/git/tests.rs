@@ -109,25 +109,6 @@ fn failing_git_is_an_error() {
     assert!(error.contains("make `git status` work there"), "{error}");
 }
 
-#[test]
-#[ignore = "needs Git: run `make test`"]
-fn excluded_link_cannot_be_committed() {
-    let checkout = checkout(
-        r#"echo data/ >>.gitignore
-        for link in data 'db [1]' theme/rows other; do ln -s /none "$link"; done"#,
-    );
-    let git = open(&checkout);
-
-    for path in ["data", "data", "db [1]", "theme/rows"] {
-        git.exclude(&dotted(path)).unwrap();
-    }
-
-    let expected = ["./data", "./db [1]", "./theme/key", "./theme/rows"];
-    assert_eq!(git.ignored().unwrap(), Paths::from_iter(expected));
-    let rules = std::fs::read_to_string(checkout.path().join(".git/info/exclude")).unwrap();
-    assert_eq!(rules.matches("/shop/data").count(), 1);
-}
-
 fn checkout(edits: &str) -> TempDir {
     let checkout = tempfile::tempdir().unwrap();
     let mut shell = Command::new("sh");

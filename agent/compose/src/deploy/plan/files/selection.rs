@@ -5,7 +5,7 @@
 //! - A directory that is declared as files goes without what Git ignores.
 //! - A mount of the project's directory or of a parent gets only the files that Git tracks, without
 //!   the secrets of other services.
-//! - Data and weft's own files go nowhere.
+//! - Data and weft's own files go nowhere. Only an empty directory for data is created once.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -37,6 +37,8 @@ pub(crate) struct Selection {
     declared_files: Paths,
     omitted: Paths,
     data: Paths,
+    /// The empty data inside directories of files that each host has yet to get.
+    empty_data: BTreeMap<NodeId, Paths>,
     generated: Paths,
 }
 
@@ -73,6 +75,7 @@ impl Selection {
         for &host in fleet.hosts.keys().chain(&fleet.unreachable) {
             let view = facts.views.of(host);
             selection.add_host(host, directory.with_targets(named_on(host, facts, placement)));
+            selection.empty_data.insert(host, data.empty_inner_data(fleet.here, host));
             selection.mounted.extend(&mounted_by(view, view.project.service_names(), workspace));
             selection.private.extend(&directory.with_targets(secrets(view, workspace)));
         }
@@ -81,6 +84,10 @@ impl Selection {
 
     /// Returns whether `host` gets the entry at `path`.
     pub(crate) fn sends(&self, host: NodeId, path: &Path) -> bool {
+        if self.empty_data.get(&host).is_some_and(|paths| paths.has_within(path)) {
+            return true;
+        }
+
         let needs = &self.needs[&host];
         let is_in_checkout =
             needs.mounts_directory && self.tracked.has_within(path) && !self.private.covers(path);

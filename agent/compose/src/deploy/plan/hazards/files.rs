@@ -1,9 +1,6 @@
 //! Finds what a service has written among the project's files, which do not move with it.
 
-use weft_executor::{
-    paths::{Paths, dotted},
-    tree::Content,
-};
+use weft_executor::paths::{Paths, dotted};
 
 use super::Hazard;
 use crate::deploy::{
@@ -72,14 +69,14 @@ pub(super) fn former_data(release: &Release<'_>, host: &Host) -> Option<Hazard> 
     })
 }
 
-/// Returns the files that Git does not track, in those `mounts` in which it tracks others.
+/// Returns the files in the directories among `mounts` that Git does not track. Without Git, a
+/// service may have added any of them.
 fn untracked(directory: &Directory, mounts: &Paths) -> Paths {
-    let Some(tracked) = &directory.tracked else { return Paths::default() };
-    let mounts: Paths = mounts.iter().filter(|mount| tracked.has_within(mount)).collect();
-
-    let files = directory.tree.iter().filter(|(_, entry)| entry.content != Content::Directory);
-    files
-        .map(|(path, _)| path)
-        .filter(|path| mounts.covers(path) && !tracked.covers(path))
-        .collect()
+    let files = directory.tree.iter().filter(|(_, entry)| !entry.is_directory());
+    let mut paths: Paths = files.map(|(path, _)| path).collect();
+    paths.retain(|path| {
+        let is_tracked = directory.tracked.as_ref().is_some_and(|tracked| tracked.covers(path));
+        mounts.covers(path) && !mounts.contains(path) && !is_tracked
+    });
+    paths
 }

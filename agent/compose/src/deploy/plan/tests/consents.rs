@@ -48,6 +48,10 @@ fn files_that_a_service_may_have_written_on_this_host() {
         .risks("leaves h1 without ./v7/rows, which Git ignores.");
     leaving_with(json!({"tracked": ["./app/README"], "tree": {"./app/rows": Recording::file()}}))
         .risks("./app/rows, which it may change after weft has sent a copy.");
+    for tracked in [json!(null), json!(["./compose.yaml"])] {
+        leaving_with(json!({"tracked": tracked, "tree": {"./app/rows": Recording::file()}}))
+            .risks("./app/rows, which it may change after weft has sent a copy.");
+    }
     assert_eq!(leaving_with(json!({})).plan().unwrap().consent, None);
 }
 

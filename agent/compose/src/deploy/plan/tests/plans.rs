@@ -205,6 +205,33 @@ fn placeholder_in_the_checkout_is_hidden_from_git() {
 }
 
 #[test]
+fn empty_data_inside_files_is_created_on_its_new_host() {
+    let plan_with = |content_on_h2: &str| {
+        let uploads = "/var/lib/shop/app/uploads";
+        let mount = json!({"type": "bind", "source": "/var/lib/shop/app", "target": "/app"});
+        let copies = json!({"copies": {"+": [{"project_path": "app/uploads"}, {}]}});
+        let mut directory = Recording::file();
+        directory["content"] = "Directory".into();
+
+        let recording = Recording::unchanged()
+            .new_service("wiki", json!({"volumes": [mount]}))
+            .project(json!({"x-weft": {"files": ["./app"], "data": ["./app/uploads"]}}))
+            .edit("/files/directory/tree", json!({"./app/uploads": directory}))
+            .host("h1", copies.clone())
+            .host("h2", copies)
+            .path("h1", uploads, "Empty")
+            .path("h2", uploads, content_on_h2)
+            .place("wiki=h2");
+        recording.plan().unwrap().text
+    };
+    let line = "h2 will get the untracked ./app/uploads for the first time.";
+
+    let text = plan_with("Missing");
+    assert!(text.contains(line), "{text}");
+    assert!(!plan_with("Empty").contains(line));
+}
+
+#[test]
 fn job_that_had_ended_on_its_host_may_end_again() {
     let after_exit = |code: u8| {
         let state = json!({"Running": false, "Status": "exited", "ExitCode": code});

@@ -18,7 +18,7 @@ use weft_terminal::{
 
 use self::plan::Plan;
 use super::{
-    place::{drift, request::Request},
+    place::{drift, layout::Layout, request::Request},
     read::{
         files::Files,
         host_state::HostState,
@@ -102,14 +102,15 @@ impl Check {
         state: &mut HostState,
     ) -> anyhow::Result<(Outcome, Option<Plan>)> {
         let hosts_read = state.read_hosts(agent, project).await;
+        let layout = Layout::new(project, state, files.earlier());
         if self.write.is_none() {
-            return Ok((placed::check(program, files, project, state)?, None));
+            return Ok((placed::check(program, files, &layout)?, None));
         }
 
         // Only a new placement needs the list of hosts, so only it fails without the agent.
         hosts_read?;
         let (outcome, plan) =
-            placed::write(agent, program, files, project, state, self.place.as_deref()).await?;
+            placed::write(agent, program, files, &layout, self.place.as_deref()).await?;
         Ok((outcome, Some(plan)))
     }
 

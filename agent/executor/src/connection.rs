@@ -49,14 +49,6 @@ impl Connection {
         self.exchange(call, input, &mut io::sink())
     }
 
-    pub fn call_with_output<C: Call>(
-        &self,
-        call: C,
-        output: &mut dyn Write,
-    ) -> anyhow::Result<C::Response> {
-        self.exchange(call, &mut |_| Ok(()), output)
-    }
-
     /// Streams the output of `producer` on this host to `consumer` on the host `to`, through this
     /// process. Reports the bytes sent so far to `progress`.
     pub fn relay<P: Call + Clone, C: Call>(
@@ -68,7 +60,7 @@ impl Connection {
     ) -> anyhow::Result<C::Response> {
         to.call_with_input(consumer, &mut |input| {
             let mut counter = Counter { inner: input, bytes: 0, progress };
-            self.call_with_output(producer.clone(), &mut counter).map(drop)
+            self.exchange(producer.clone(), &mut |_| Ok(()), &mut counter).map(drop)
         })
     }
 

@@ -12,7 +12,7 @@ pub(crate) mod step;
 mod tools_image;
 pub(crate) mod programs;
 
-use std::path::Path;
+use std::{panic, path::Path, thread::ScopedJoinHandle};
 
 use anyhow::Context as _;
 use nix::sys::statfs::statfs;
@@ -24,9 +24,12 @@ use crate::protocol::Call;
 pub(crate) trait Operation: Call {
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Self::Response>;
 
-    /// Returns the account that performs the request.
+    /// The account that performs every request of this type.
+    const ACCOUNT: Account<'static> = Account::Login;
+
+    /// Returns the account that performs the request. Override it if that depends on a field.
     fn account(&self) -> Account<'_> {
-        Account::Login
+        Self::ACCOUNT
     }
 
     /// Whether the request can take minutes, and is safe to abort. After a signal or a lost
@@ -50,6 +53,11 @@ pub(crate) fn is_on_file_server(path: &Path) -> anyhow::Result<bool> {
     let file_system =
         statfs(existing).with_context(|| format!("cannot inspect {}", existing.display()))?;
     Ok(FILE_SERVERS.contains(&(file_system.filesystem_type().0 as u32)))
+}
+
+/// Waits for a thread, and passes its panic on.
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
 }
 
 /// The values of `statfs` for NFS, SMB, CIFS, SMB2 and FUSE.

@@ -170,6 +170,11 @@ impl fmt::Display for Owner {
     }
 }
 
+/// Returns the Unix time in nanoseconds of a file's last change.
+pub fn change_time(metadata: &Metadata) -> i64 {
+    metadata.ctime().saturating_mul(1_000_000_000).saturating_add(metadata.ctime_nsec())
+}
+
 /// Turns the error for a path that leads nowhere into `None`.
 pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
@@ -179,6 +184,11 @@ pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
             _ => Err(error),
         },
     }
+}
+
+/// Returns whether the kernel has refused access.
+pub fn is_denied(error: &anyhow::Error) -> bool {
+    error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::PermissionDenied)
 }
 
 pub(crate) fn unreadable(path: &Path) -> String {

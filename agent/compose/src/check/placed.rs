@@ -16,10 +16,7 @@ use crate::{
         placement::{Earlier, Placement},
         request::Request,
     },
-    read::{
-        files::Files, host_state::HostState, own_file::file_name, program::Program,
-        project::Project,
-    },
+    read::{files::Files, own_file::file_name, program::Program},
     review::{
         Outcome,
         advice::{Advice, Level},
@@ -34,13 +31,11 @@ pub(super) async fn write(
     agent: &Client,
     program: &Program,
     files: &Files,
-    project: &Project,
-    state: &HostState,
+    layout: &Layout<'_>,
     requests: Option<&[Request]>,
 ) -> anyhow::Result<(Outcome, Plan)> {
-    let layout = Layout::new(project, state, files.earlier());
     let earlier = Earlier::read(files);
-    let placement = Placement::new(&layout, &earlier, requests)?;
+    let placement = Placement::new(layout, &earlier, requests)?;
 
     let deploy = program.with_project_options(command!("weft compose deploy"));
     let deploy = deploy_command(deploy, &placement);
@@ -74,21 +69,19 @@ pub(super) async fn write(
 pub(super) fn check(
     program: &Program,
     files: &Files,
-    project: &Project,
-    state: &HostState,
+    layout: &Layout<'_>,
 ) -> anyhow::Result<Outcome> {
     let record = files.record().context("the project has no placement")?;
-    let layout = Layout::new(project, state, files.earlier());
 
     let selection = files.selection()?;
-    let expected_override = text::body(&layout, &record, &file_name(&selection.path));
+    let expected_override = text::body(layout, &record, &file_name(&selection.path));
     let is_current = files.override_file()?.body == Some(expected_override)
-        && selection.body == Some(text::selection(&layout, &record));
+        && selection.body == Some(text::selection(layout, &record));
 
-    let mut outcome = write::whole_project(program, &layout, &record)?;
-    outcome.advice.extend(drift::of_name(&layout, &record));
-    outcome.advice.extend(drift::of_files(&layout, &record, is_current));
-    outcome.advice.extend(drift::of_containers(&layout, &record, &program.plain_command()));
+    let mut outcome = write::whole_project(program, layout, &record)?;
+    outcome.advice.extend(drift::of_name(layout, &record));
+    outcome.advice.extend(drift::of_files(layout, &record, is_current));
+    outcome.advice.extend(drift::of_containers(layout, &record, &program.plain_command()));
     if files.is_bypassed() || lacks_override(files) {
         outcome.advice.push(not_loaded(program, files));
     }

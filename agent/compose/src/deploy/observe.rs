@@ -30,10 +30,7 @@ use time::{OffsetDateTime, macros::format_description};
 use weft_api::client::Client;
 use weft_executor::{index, protocol::compose::ReadComposeUser};
 
-use self::{
-    loader::{Compose, Loader},
-    observer::Observer,
-};
+use self::{loader::Loader, observer::Observer, source::Compose};
 use super::{
     agent::Agent,
     connections::{Access, Connections, Login},
@@ -84,7 +81,8 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
     let files = source::find_files(&mut program)?;
     let project = program.project()?;
     let user_mounts = environment::check(&program, &project)?;
-    let source = source::read(agent, &program, &files, project).await?;
+    let compose = Compose { agent, program: &program, files: &files, with_settings: None };
+    let source = compose.read(project).await?;
     Scope::new(&source.project, &options.services)?;
     let workspace = workspace::read(&program, &files, &source.project)?;
     let git = Git::open(&workspace.directory)?;
@@ -92,7 +90,6 @@ pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Conn
 
     logins.check(&source.state.hosts)?;
     let access = Access { logins, nodes: agent.nodes().await?, project: workspace.project.clone() };
-    let compose = Compose { agent, program: &program, files: &files, with_settings: None };
     let local = LocalFacts { now, options, source, user_mounts, workspace, git };
     observe_hosts(local, compose, &access, agent, &activities).await
 }
@@ -180,7 +177,7 @@ fn observe_release(
     let layout = facts.source.layout();
     let placement =
         placement::place(&layout, &facts.source.earlier, &facts.options, facts.fleet.local())?;
-    let data = DataPlan::new(&placement, &facts.fleet, &facts.data)?;
+    let data = DataPlan::new(facts, &placement)?;
     let observer = Observer::new(&facts.fleet, git, connections);
 
     activities.begin("reading the sources of the images");

@@ -127,7 +127,7 @@ impl<'a> Installation<'a> {
 
     /// Returns whether the service belongs on the host. Without a placement, that is this one.
     fn places(&self, service: &str, host: NodeId) -> bool {
-        let placed = self.earlier.record.as_ref().and_then(|record| record.services.get(service));
+        let placed = self.earlier.hosts_of(service);
         let is_placed = placed.map_or_else(|| self.is_here(host), |hosts| hosts.contains(&host));
         is_placed && self.project.services.contains_key(service)
     }

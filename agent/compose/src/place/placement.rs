@@ -57,7 +57,7 @@ impl Earlier {
         })
     }
 
-    fn hosts_of(&self, service: &str) -> Option<&Nodes> {
+    pub(crate) fn hosts_of(&self, service: &str) -> Option<&Nodes> {
         self.record.as_ref()?.services.get(service)
     }
 }

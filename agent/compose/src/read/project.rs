@@ -256,6 +256,11 @@ impl Project {
         service.networks.keys().filter_map(|key| self.networks.get(key))
     }
 
+    /// Returns those of a service's networks through which Docker publishes ports.
+    pub(crate) fn publishing_networks<'a>(&'a self, service: &'a Service) -> Vec<&'a Network> {
+        self.networks_of(service).filter(|network| !network.internal).collect()
+    }
+
     /// Returns the definition of a mount's volume, unless it mounts a path or an anonymous volume.
     pub(crate) fn volume_of(&self, mount: &Mount) -> Option<&Volume> {
         self.volumes.get(&mount.source)

@@ -23,8 +23,7 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
 
     for (name, service) in project.services() {
         // An internal network publishes no ports, so only the service's other networks matter.
-        let networks: Vec<_> =
-            project.networks_of(service).filter(|network| !network.internal).collect();
+        let networks = project.publishing_networks(service);
         let binds_all_addresses =
             !networks.is_empty() && networks.iter().all(|network| binds_everywhere(network, state));
 
@@ -55,8 +54,7 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
 ///
 /// Docker's proxy serves them for a port without a host address. weft needs a network with IPv6.
 pub(crate) fn refuses_ipv6(project: &Project, service: &Service, state: &HostState) -> bool {
-    let networks: Vec<_> =
-        project.networks_of(service).filter(|network| !network.internal).collect();
+    let networks = project.publishing_networks(service);
     service.ports.iter().any(|port| port.host_ip.is_empty())
         && !networks.is_empty()
         && networks

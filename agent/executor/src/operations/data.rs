@@ -30,119 +30,96 @@ pub(super) fn store_for(project: &str, path: &Path) -> anyhow::Result<PathBuf> {
 }
 
 impl Operation for ReadRecords {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Vec<Option<String>>> {
         let directory = records::directory(&step.host.project);
         self.names.iter().map(|name| records::read(&directory, name)).collect()
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for PeekRecord {
+    const ACCOUNT: Account<'static> = Account::ConcurrentRoot;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Option<String>> {
         records::read(&records::directory(&step.host.project), &self.name)
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::ConcurrentRoot
     }
 }
 
 impl Operation for WriteRecord {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         records::write(&records::directory(&step.host.project), &self.name, &self.json)
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 
 impl Operation for ProbePaths {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<Vec<Probe>> {
         let stores = Stores::read(&step.host.project)?;
         let directory = Path::new(&self.directory);
         self.paths.iter().map(|path| stores.probe(directory, Path::new(path))).collect()
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for MeasureData {
+    const ACCOUNT: Account<'static> = Account::Root;
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<u64> {
         probe::measure(step.host, Path::new(&self.path))
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for OutlineData {
+    const ACCOUNT: Account<'static> = Account::Root;
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
         checksums::outline(step.host, Path::new(&self.path))
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for DigestData {
+    const ACCOUNT: Account<'static> = Account::Root;
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
         checksums::digest(step.host, Path::new(&self.path))
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for SendData {
+    const ACCOUNT: Account<'static> = Account::Root;
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         archive::send(step.host, Path::new(&self.path), step.output)
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for ReceiveData {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
         archive::receive(step.host, Path::new(&self.store), step.input)
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 
 impl Operation for VerifyCopy {
+    const ACCOUNT: Account<'static> = Account::Root;
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         archive::verify(step.host, Path::new(&self.store), Path::new(&self.copy), step.input)
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for Retire {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         let place = Path::new(&self.place);
         places::retire(place, Path::new(&self.copy))?;
@@ -151,68 +128,52 @@ impl Operation for Retire {
         }
         Ok(())
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for RemovePlaceholder {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
         places::remove_placeholder(Path::new(&self.place))
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 
 impl Operation for RepairVolume {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
         places::repair_volume(Path::new(&self.place))
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 
 impl Operation for Attach {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<()> {
         let place = Path::new(&self.place);
         let copy = Path::new(&self.copy);
-        crate::ancestors::create(
-            directories::parent_of(&mounts::resolve(place)?)?,
-            &self.parent_modes,
-        )?;
+        let real = mounts::resolve(place)?;
+        crate::ancestors::create(directories::parent_of(&real)?, &self.parent_modes)?;
 
         match &self.aside {
             Some(aside) => places::attach_volume(step.host, place, copy, Path::new(aside)),
             None => places::attach(step.host, place, copy),
         }
     }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
-    }
 }
 
 impl Operation for ReadInode {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<String> {
         marker::inode(Path::new(&self.path))
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 
 impl Operation for Marker {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<bool> {
         marker::apply(self.verb, Path::new(&self.place), &self.name)
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }

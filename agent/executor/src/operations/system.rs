@@ -5,9 +5,8 @@ use std::{
     env, fs,
     io::{self, Write as _},
     net::{IpAddr, Ipv6Addr},
-    panic,
     path::Path,
-    thread::{self, ScopedJoinHandle},
+    thread,
     time::Instant,
 };
 
@@ -20,7 +19,7 @@ use weft_host::{
 use weft_model::CollectTree as _;
 
 use super::{
-    Account, Operation, docker, lock,
+    Account, Operation, docker, join, lock,
     programs::Programs,
     step::{Host, Step},
 };
@@ -89,6 +88,7 @@ impl Operation for FindAccounts {
 }
 
 impl Operation for FindBridgeRule {
+    const ACCOUNT: Account<'static> = Account::Root;
     const IS_CANCELLABLE: bool = true;
 
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<Option<String>> {
@@ -98,10 +98,6 @@ impl Operation for FindBridgeRule {
             interface: self.bridge.interface,
         };
         Ok(bridge.find_rule(&weft_vxlan::Namespace::current()?)?)
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 
@@ -154,10 +150,6 @@ fn compose_version(host: &Host) -> anyhow::Result<String> {
     }
     let printed = host.run(host.compose("/").args(["version", "--short"]))?;
     Ok(String::from_utf8_lossy(&printed).trim().into())
-}
-
-fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
 }
 
 fn find_entry(host: &Host, database: Database, key: &str) -> anyhow::Result<Option<Entry>> {

@@ -12,7 +12,7 @@ use tar::{Builder, EntryType, Header};
 use weft_executor::{
     cache, index,
     paths::{Hashing, Paths},
-    protocol::files::{DescribeFiles, InstallFiles, InstallStep, SaveIndex},
+    protocol::files::{InstallFiles, InstallStep, SaveIndex},
     tree::{Content, Entry, if_present},
 };
 
@@ -61,9 +61,7 @@ pub(super) fn record_copied_data(
     let mut paths = facts.files.directory.editable.clone();
     paths.retain(|file| file.starts_with(path));
     if source.id == facts.fleet.here && !paths.is_empty() {
-        let directory = source.directory.clone();
-        let request = DescribeFiles { directory, paths, ..DescribeFiles::default() };
-        let described = remote_files::ask_in_full(source.connection, request)
+        let described = remote_files::ask_in_full(source, source.connection, paths)
             .with_context(|| failed(&source.name, "reading the copied files"))?;
         record
             .seeded

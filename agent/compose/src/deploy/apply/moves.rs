@@ -25,7 +25,7 @@ use weft_executor::protocol::{
         Content, DigestData, OutlineData, ProbePaths, ReceiveData, RemovePlaceholder, Retire,
         SendData, VerifyCopy,
     },
-    docker::{CreateVolume, RemoveVolume},
+    docker::{ContainerVerb, CreateVolume, RemoveVolume},
 };
 use weft_host::container::{naming::PROJECT, volumes::PLACEHOLDER};
 use weft_model::NodeId;
@@ -495,5 +495,5 @@ fn unblock(host: &mut LiveHost<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
 /// one of the containers is running.
 fn remove_containers(host: &mut LiveHost<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     let id = host.id;
-    host.remove_stopped(&|container| surveyed.is_mounted_by(id, container))
+    host.control(ContainerVerb::Remove, &|container| surveyed.is_mounted_by(id, container))
 }

@@ -154,20 +154,11 @@ impl LiveHost<'_> {
         Ok(())
     }
 
-    /// Removes those of the project's containers that pass `test`, but not their volumes. Fails if one
-    /// is running.
-    pub(crate) fn remove_stopped(
-        &mut self,
-        test: &dyn Fn(&Container) -> bool,
-    ) -> anyhow::Result<()> {
-        self.control(ContainerVerb::Remove, test)
-    }
-
     /// Stops and removes those of the project's containers that pass `test`. Their volumes stay.
     pub(crate) fn remove(&mut self, test: &dyn Fn(&Container) -> bool) -> anyhow::Result<()> {
         self.refresh()?;
         self.stop(test)?;
-        self.remove_stopped(test)
+        self.control(ContainerVerb::Remove, test)
     }
 
     /// Runs a Compose command on the containers that `services` already have.
@@ -309,7 +300,9 @@ impl LiveHost<'_> {
         self.services_where(test).intersection(&self.workspace.hooked_services).cloned().collect()
     }
 
-    fn control(
+    /// Applies `verb` to the project's containers that pass `test`. Removing one fails while it runs,
+    /// and keeps its volumes.
+    pub(super) fn control(
         &mut self,
         verb: ContainerVerb,
         test: &dyn Fn(&Container) -> bool,

@@ -194,11 +194,7 @@ impl<'a> Staging<'a> {
     /// Returns the files that Compose reads on `host`, with the targets of the links among them.
     fn inputs(&self, host: NodeId) -> Paths {
         let facts = self.deployment.release.facts;
-        let inputs = &facts.views.of(host).inputs;
-        inputs
-            .iter()
-            .chain(inputs.iter().filter_map(|input| facts.files.mounted.link_targets.get(input)))
-            .collect()
+        facts.files.directory.with_targets(facts.views.of(host).inputs.clone())
     }
 
     fn tags(&self, host: NodeId, services: &BTreeSet<String>) -> BTreeSet<String> {

@@ -87,8 +87,6 @@ pub(crate) struct MountedPaths {
     /// The Unix time in nanoseconds of the operator's last change in each directory. It is 0 if no
     /// service on this host mounts it.
     pub(crate) directories: BTreeMap<PathBuf, i64>,
-    /// The target of each link to another path in the project.
-    pub(crate) link_targets: BTreeMap<PathBuf, PathBuf>,
     /// The single files that are data although Git tracks them.
     pub(crate) tracked_data: Paths,
 }

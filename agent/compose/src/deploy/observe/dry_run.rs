@@ -97,7 +97,7 @@ fn new_inputs(
     let Some(update) = release.updates.get(&host.id) else { return Ok(new_files) };
     for input in &release.facts.views.of(host.id).inputs {
         let path = workspace.directory.join(input);
-        let target = release.facts.files.mounted.link_targets.get(input);
+        let target = release.facts.files.directory.link_targets.get(input);
         let is_copied = update.copied.contains_key(input)
             || target.is_some_and(|target| update.copied.contains_key(target));
 

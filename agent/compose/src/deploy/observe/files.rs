@@ -249,11 +249,8 @@ fn small_content(root: &Path, path: &Path) -> anyhow::Result<Paths> {
         if count > MAX_EDITABLE_FILES { Visit::Skip } else { Visit::Include }
     });
 
-    let is_forbidden = |error: &anyhow::Error| {
-        error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::PermissionDenied)
-    };
     let listing = match listing {
-        Err(error) if is_forbidden(&error) => return Ok(Paths::default()),
+        Err(error) if tree::is_denied(&error) => return Ok(Paths::default()),
         result => result?,
     };
 

@@ -44,8 +44,11 @@ pub(crate) fn connect_here(
     weft_vxlan::limits::raise();
 
     let member = &members[0];
-    let (host, connection) = open(access, member, &workspace, member.id)
-        .with_context(|| format!("cannot use {}", member.name))?;
+    let unusable = || format!("cannot use {}", member.name);
+    let connection = access.log_in(member).with_context(unusable)?;
+    let connection = lock(member, connection).with_context(unusable)?;
+    let host =
+        inspect(access, member, &connection, &workspace, member.id).with_context(unusable)?;
     connections.insert(member.id, connection);
     Ok(Fleet {
         workspace,
@@ -93,16 +96,6 @@ pub(crate) fn connect(
         }
     }
     Ok(!untried.is_empty())
-}
-
-fn open(
-    access: &dyn Login,
-    member: &Member,
-    workspace: &Workspace,
-    here: NodeId,
-) -> anyhow::Result<(Host, Connection)> {
-    let connection = lock(member, access.log_in(member)?)?;
-    Ok((inspect(access, member, &connection, workspace, here)?, connection))
 }
 
 fn inspect(

@@ -26,12 +26,8 @@ pub(super) fn read(
     let is_user = |container: &&Container| {
         container.project() == host.project || tags.contains(&canonical_tag(&container.tag))
     };
-    let ids: BTreeSet<String> = host
-        .containers
-        .iter()
-        .filter(is_user)
-        .map(|container| container.image.clone())
-        .collect_tree();
+    let users = host.containers.iter().filter(is_user);
+    let ids: BTreeSet<String> = users.map(|container| container.image.clone()).collect_tree();
     tags.extend(host.kept.builds.iter().map(|kept| kept.kept_tag.clone()));
     let references: Vec<String> = tags.union(&ids).cloned().collect();
 

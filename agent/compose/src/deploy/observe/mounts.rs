@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     io,
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -20,7 +19,7 @@ use weft_model::CollectTree as _;
 
 use crate::{
     deploy::{
-        facts::{Facts, files::MountedPaths, host::Host, workspace::Workspace},
+        facts::{Facts, files::MountedPaths, host::Host},
         plan::{
             data::DataPlan,
             mounts::{
@@ -53,24 +52,11 @@ pub(super) fn read_directory(
     }
 
     for host in fleet.ids().into_iter().rev() {
-        for input in &facts.views.of(host).inputs {
-            mounted
-                .link_targets
-                .extend(link_target(&fleet.workspace, input).map(|target| (input.clone(), target)));
-        }
-
         let watched = WatchedPaths::new(host, facts, data);
-        let services = facts
-            .views
-            .of(host)
-            .project
-            .services_where(|name, _| placement.record.places(name, host));
+        let project = &facts.views.of(host).project;
+        let services = project.services_where(|name, _| placement.record.places(name, host));
         let paths: Paths = services.into_iter().flat_map(|name| watched.of(name)).collect();
         for path in paths.iter().filter(|path| path.starts_with(".")) {
-            mounted
-                .link_targets
-                .extend(link_target(&fleet.workspace, path).map(|target| (path.clone(), target)));
-
             // This host comes last, so its time stays.
             if root.join(path).is_dir() {
                 let changed =
@@ -88,7 +74,7 @@ pub(crate) fn read_stamps(
     host: &Host,
     connection: &Connection,
 ) -> anyhow::Result<BTreeMap<PathBuf, Stamp>> {
-    let watched = release.watched_paths(host.id);
+    let watched = WatchedPaths::new(host.id, release.facts, &release.data);
     let paths: Paths =
         release.placed_on(host.id).iter().flat_map(|service| watched.of(service)).collect();
     let paths: Vec<_> = paths.iter().cloned().collect();
@@ -165,20 +151,11 @@ fn last_change(
 
     // weft's own temporary files change the time of the project's directory.
     let changes = entries.iter().filter(|(path, _)| *path != Path::new("."));
-    Ok(changes
-        .map(|(_, metadata)| metadata.ctime() * 1_000_000_000 + metadata.ctime_nsec())
-        .max()
-        .unwrap_or(0))
+    Ok(changes.map(|(_, metadata)| tree::change_time(metadata)).max().unwrap_or(0))
 }
 
 /// Returns whether `path` is a directory that the operator cannot list, and so cannot have edited.
 /// A service can hide its own files in that way.
 fn is_closed(path: &Path) -> bool {
     path.read_dir().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
-}
-
-/// Returns the other path in the project to which `path` leads.
-fn link_target(workspace: &Workspace, path: &Path) -> Option<PathBuf> {
-    let real = workspace.directory.join(path).canonicalize().ok()?;
-    workspace.inside(&real).filter(|target| target != path)
 }

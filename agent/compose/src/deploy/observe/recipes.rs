@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use weft_executor::protocol::images::canonical_tag;
 use weft_model::{CollectTree as _, NodeId};
 
-use self::{exposure::Holdings, recipe::Reader};
+use self::exposure::Holdings;
 use super::observer::Observer;
 use crate::{
     deploy::{
@@ -43,30 +43,29 @@ pub(super) fn read(
             continue;
         }
 
-        let view = views.of(host);
-        let reader = Reader { view, holdings: &Holdings::new(view, data, observer) };
-        add(&reader, &tags, host, &mut recipes)?;
+        let holdings = Holdings::new(views.of(host), data, observer);
+        add(&holdings, &tags, host, &mut recipes)?;
 
         // A base may belong to a service that runs nowhere.
         let bases = recipes.on(host).flat_map(|(_, recipe)| &recipe.bases);
-        add(&reader, &bases.map(|base| base.tag.clone()).collect_tree(), host, &mut recipes)?;
+        add(&holdings, &bases.map(|base| base.tag.clone()).collect_tree(), host, &mut recipes)?;
     }
     Ok(recipes)
 }
 
 /// Adds the recipes for those of `tags` that a host's configuration builds.
 fn add(
-    reader: &Reader<'_>,
+    holdings: &Holdings<'_>,
     tags: &BTreeSet<String>,
     host: NodeId,
     recipes: &mut Recipes,
 ) -> anyhow::Result<()> {
-    let project = &reader.view.project;
+    let project = &holdings.view.project;
     for name in project.service_names() {
         let tag = canonical_tag(&project.image_of(name));
         if tags.contains(&tag)
             && recipes.index(host, &tag).is_none()
-            && let Some(recipe) = reader.read(name)?
+            && let Some(recipe) = recipe::read(holdings, name)?
         {
             recipes.by_tag.entry(host).or_default().insert(tag, recipes.all.len());
             recipes.all.push(recipe);
@@ -81,11 +80,10 @@ fn services_to_read(
     placement: &Placement<'_>,
     data: &DataPlan,
 ) -> anyhow::Result<BTreeSet<String>> {
-    let Facts { fleet, views, options, .. } = facts;
-    let running = &Baseline::running_services(fleet);
-    let input = WorkloadInput { placement, fleet, views, data, named: &options.services, running };
+    let running = &Baseline::running_services(&facts.fleet);
+    let input = WorkloadInput { placement, facts, data, running };
 
-    let mut services = &views.local.enabled | running;
+    let mut services = &facts.views.local.enabled | running;
     services.extend(input.workload(&Recipes::default())?.created.into_values().flatten());
     Ok(services)
 }

@@ -58,7 +58,7 @@ fn describe_with_record(
         return Ok(described);
     }
     let paths = request.paths.iter().chain(recorded.keys()).collect();
-    ask_in_full(connection, DescribeFiles { paths, ..request })
+    ask_in_full(host, connection, paths)
 }
 
 /// Returns the entries that `host` has at `paths`, and asks only for those that are not described.
@@ -75,18 +75,18 @@ pub(super) fn describe(host: &Host, connection: &Connection, paths: Paths) -> an
     }
 
     if !unknown.is_empty() {
-        let directory = host.directory.clone();
-        let request = DescribeFiles { directory, paths: unknown, ..DescribeFiles::default() };
-        tree.extend(ask_in_full(connection, request)?.tree);
+        tree.extend(ask_in_full(host, connection, unknown)?.tree);
     }
     Ok(tree)
 }
 
 /// Sends a request that does not rely on the host's record.
 pub(crate) fn ask_in_full(
+    host: &Host,
     connection: &Connection,
-    request: DescribeFiles,
+    paths: Paths,
 ) -> anyhow::Result<DescribedFiles> {
+    let request = DescribeFiles { directory: host.directory.clone(), paths, recorded: None };
     ask(connection, request, &Versions::new())?.context("the host has not described its files")
 }
 

@@ -16,6 +16,14 @@ use crate::{
     write::{self, settings},
 };
 
+pub(super) struct Compose<'a> {
+    pub(super) agent: &'a Client,
+    pub(super) program: &'a Program,
+    pub(super) files: &'a Files,
+    /// The review decides weft's settings.
+    pub(super) with_settings: Option<WithSettings>,
+}
+
 /// The project with weft's settings, but without the selection of hosts.
 pub(super) struct WithSettings {
     /// The program that loads it.
@@ -35,49 +43,47 @@ pub(super) fn find_files(program: &mut Program) -> anyhow::Result<Files> {
     Ok(files)
 }
 
-pub(super) async fn read(
-    agent: &Client,
-    program: &Program,
-    files: &Files,
-    mut project: Project,
-) -> anyhow::Result<Source> {
-    let mut state = HostState::read_all(agent, program, &project).await?;
-    state.complete(&mut project);
-    state.read_hosts(agent, &project).await?;
+impl Compose<'_> {
+    pub(super) async fn read(&self, mut project: Project) -> anyhow::Result<Source> {
+        let Self { agent, program, files, .. } = *self;
+        let mut state = HostState::read_all(agent, program, &project).await?;
+        state.complete(&mut project);
+        state.read_hosts(agent, &project).await?;
 
-    let override_file = files.override_file()?.clone();
-    Ok(Source {
-        project,
-        state,
-        earlier: Earlier::read(files),
-        earlier_body: files.earlier().into(),
-        override_file,
-        selection_file: files.selection()?,
-    })
-}
-
-/// Returns the review, and the project with weft's settings.
-pub(super) async fn review(
-    agent: &Client,
-    program: &Program,
-    files: &Files,
-    placement: &Placement<'_>,
-) -> anyhow::Result<(Review, WithSettings)> {
-    let mut rendered = write::render(agent, program, files, placement).await?;
-    review::add_advice(&mut rendered.outcome, placement.layout.state);
-
-    let mut advice = rendered.outcome.advice;
-    if placement.is_unchanged() {
-        // Keep only the problems, because the operator has already seen this placement's notes.
-        advice.retain(|advice| advice.severity == Level::Problem);
+        let override_file = files.override_file()?.clone();
+        Ok(Source {
+            project,
+            state,
+            earlier: Earlier::read(files),
+            earlier_body: files.earlier().into(),
+            override_file,
+            selection_file: files.selection()?,
+        })
     }
 
-    let findings = advice.into_iter().map(Finding::new).collect();
-    let review = Review {
-        encrypts_new: rendered.layout.encrypts_new,
-        tunnel_faults: rendered.tunnel_faults,
-        findings,
-    };
-    let program = program.merging(&settings::text(&rendered.layout));
-    Ok((review, WithSettings { program, project: rendered.outcome.project }))
+    /// Returns the review, and keeps the project with weft's settings.
+    pub(super) async fn review_settings(
+        &mut self,
+        placement: &Placement<'_>,
+    ) -> anyhow::Result<Review> {
+        let Self { agent, program, files, .. } = *self;
+        let mut rendered = write::render(agent, program, files, placement).await?;
+        review::add_advice(&mut rendered.outcome, placement.layout.state);
+
+        let mut advice = rendered.outcome.advice;
+        if placement.is_unchanged() {
+            // Keep only the problems, because the operator has already seen this placement's notes.
+            advice.retain(|advice| advice.severity == Level::Problem);
+        }
+
+        let findings = advice.into_iter().map(Finding::new).collect();
+        let review = Review {
+            encrypts_new: rendered.layout.encrypts_new,
+            tunnel_faults: rendered.tunnel_faults,
+            findings,
+        };
+        let program = program.merging(&settings::text(&rendered.layout));
+        self.with_settings = Some(WithSettings { program, project: rendered.outcome.project });
+        Ok(review)
+    }
 }

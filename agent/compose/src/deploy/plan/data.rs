@@ -24,7 +24,7 @@ use weft_model::{CollectTree as _, NodeId};
 
 use self::{classes::Classes, inventory::is_storage, planner::Action, survey::Surveyed};
 use crate::{
-    deploy::facts::{data::DataFacts, fleet::Fleet, records::Item, workspace::Workspace},
+    deploy::facts::{Facts, fleet::Fleet, records::Item, workspace::Workspace},
     place::placement::Placement,
 };
 
@@ -51,24 +51,21 @@ pub(crate) struct Transfer {
 
 impl DataPlan {
     /// Fails if an item has no safe plan.
-    pub(crate) fn new(
-        placement: &Placement<'_>,
-        fleet: &Fleet,
-        facts: &DataFacts,
-    ) -> anyhow::Result<Self> {
+    pub(crate) fn new(facts: &Facts, placement: &Placement<'_>) -> anyhow::Result<Self> {
+        let fleet = &facts.fleet;
         let classes = Classes::new(placement.layout, &fleet.workspace)?;
-        undeclared::refuse(placement, fleet, &classes, &facts.tracked)?;
+        undeclared::refuse(placement, fleet, &classes, &facts.data.tracked)?;
 
-        let mut items = survey::survey(placement, fleet, facts)?;
+        let mut items = survey::survey(placement, fleet, &facts.data)?;
         for surveyed in &items {
-            guards::check_directory(&surveyed.item, facts)?;
+            guards::check_directory(&surveyed.item, &facts.data)?;
             fleet
                 .hosts
                 .values()
                 .try_for_each(|host| guards::check_leaving_mounts(surveyed, host))?;
         }
 
-        choices::plan_all(&mut items, fleet, facts)?;
+        choices::plan_all(&mut items, fleet, &facts.data)?;
         for surveyed in &items {
             fleet.hosts.values().try_for_each(|host| guards::check_other_users(surveyed, host))?;
         }

@@ -3,14 +3,12 @@
 //! Such a name is often a typo. Compose would report it only when it starts the services, which is
 //! after they have stopped and their data has moved.
 
-use std::collections::BTreeSet;
-
 use anyhow::{bail, ensure};
 use weft_executor::protocol::docker::NetworkDriver;
 use weft_host::container::engine::is_anonymous_volume;
 use weft_shell::command;
 
-use super::placement::advice_as_error;
+use super::{placement::advice_as_error, release::Release};
 use crate::{
     deploy::facts::host::Host,
     place::{layout::Layout, placement::Placement},
@@ -21,16 +19,13 @@ use crate::{
     review::drivers,
 };
 
-/// Fails unless `host` has or gets the external networks and volumes of `services`. `project` is the
-/// host's own configuration, in which its `.env` can have changed their names.
-pub(crate) fn check(
-    placement: &Placement<'_>,
-    host: &Host,
-    project: &Project,
-    services: &BTreeSet<String>,
-) -> anyhow::Result<()> {
+/// Fails unless `host` has or gets the external networks and volumes of its new containers. Reads
+/// the host's own configuration, in which its `.env` can have changed their names.
+pub(crate) fn check(release: &Release<'_>, host: &Host) -> anyhow::Result<()> {
+    let placement = release.placement;
+    let project = &release.facts.views.of(host.id).project;
     let creations = creations(placement, &host.member);
-    for name in services {
+    for name in &release.workload.created[&host.id] {
         if let Some(service) = placement.layout.project.services.get(name) {
             check_service(placement.layout, service)?;
         }

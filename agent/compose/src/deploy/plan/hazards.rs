@@ -26,7 +26,7 @@ use super::{
     data::planner::Action, externals, placement::advice_as_error, release::Release, unit::Unit,
 };
 use crate::{
-    deploy::facts::{Facts, claims::Claims, container::Container, fleet::Fleet, host::Host},
+    deploy::facts::{claims::Claims, container::Container, fleet::Fleet, host::Host},
     read::project::Service,
     review::{
         advice::{Advice, Relevance},
@@ -43,6 +43,12 @@ pub(crate) struct Hazard {
     pub(crate) needs_consent: bool,
 }
 
+impl Hazard {
+    fn needing_consent(problem: String, remedy: impl Into<String>) -> Self {
+        Self { problem, remedy: remedy.into(), needs_consent: true }
+    }
+}
+
 impl fmt::Display for Hazard {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {}", self.problem, self.remedy)
@@ -54,16 +60,11 @@ pub(crate) const TAKES_RISKS: &str = "take the risks that are described above";
 
 /// Fails if the deployment cannot work.
 pub(crate) fn refuse(release: &Release<'_>) -> anyhow::Result<()> {
-    let Facts { fleet, views, .. } = release.facts;
+    let fleet = &release.facts.fleet;
     homes::check(release)?;
     names::check(release)?;
     for host in fleet.hosts.values() {
-        externals::check(
-            release.placement,
-            host,
-            &views.of(host.id).project,
-            &release.workload.created[&host.id],
-        )?;
+        externals::check(release, host)?;
         space::check(release, host)?;
         volume_options::check(release, host)?;
         // A key of Swarm may be the reason for a conflict, and the plan would have named it.
@@ -76,16 +77,15 @@ pub(crate) fn refuse(release: &Release<'_>) -> anyhow::Result<()> {
 
 pub(crate) fn find(release: &Release<'_>, units: &[Unit]) -> anyhow::Result<Vec<Hazard>> {
     let fleet = &release.facts.fleet;
-    let user_paths = &homes::user_paths(release);
     let mut hazards = replicas::split_data(release);
     hazards.extend(replicas::lost_data(release));
     hazards.extend(volumes::dropped(release, units, &[])?);
     hazards.extend(directories::changed_mounts(release));
     for id in fleet.ids() {
         let host = &fleet.hosts[&id];
-        hazards.extend(mounts::dropped_data(release, host, user_paths)?);
+        hazards.extend(mounts::dropped_data(release, host)?);
         hazards.extend(mounts::data_without_heir(release, host)?);
-        hazards.extend(mounts::missing_paths(release, host, fleet, user_paths)?);
+        hazards.extend(mounts::missing_paths(release, host)?);
         hazards.extend(files::left_behind(release, host));
         hazards.extend(files::former_data(release, host));
         hazards.extend(connections::cut_neighbours(release.placement, host));
@@ -204,10 +204,9 @@ fn check_unfinished_release(release: &Release<'_>, fleet: &Fleet) -> anyhow::Res
 
 /// Returns the paths on `host` whose content the checks may need.
 pub(crate) fn paths_to_probe(release: &Release<'_>, host: &Host) -> Vec<String> {
-    let user_paths = homes::user_paths(release);
     let mut paths = vec![host.directory.clone()];
     paths.extend(homes::paths_to_probe(release, host));
-    paths.extend(mounts::paths_to_probe(release, host, &user_paths));
+    paths.extend(mounts::paths_to_probe(release, host));
     paths
 }
 

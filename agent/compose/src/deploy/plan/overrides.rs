@@ -9,7 +9,7 @@ use weft_executor::protocol::files::TextFile;
 use super::{data::survey::Surveyed, release::Release};
 use crate::{
     deploy::facts::{host::Host, records::Assignment, source::Source},
-    place::{layout::Layout, placement::Placement},
+    place::placement::Placement,
     read::{own_file::file_name, record::Record},
     write::text,
 };
@@ -39,52 +39,14 @@ pub(crate) struct Texts {
     pub(crate) override_file: String,
 }
 
-/// The inputs for rendering an override.
-struct Renderer<'a> {
-    source: &'a Source,
-    placement: &'a Placement<'a>,
-    layout: &'a Layout<'a>,
-}
-
-impl Renderer<'_> {
-    /// Renders the files that record `recorded`, and select the hosts in `selected`.
-    fn texts(&self, recorded: &Record, selected: &Record) -> Texts {
-        let Source { override_file, selection_file, .. } = self.source;
-        let body = text::body(self.layout, recorded, &file_name(&selection_file.path));
-        Texts {
-            selection: selection_file.text_with(&text::selection(self.layout, selected)),
-            override_file: override_file.text_with(&body),
-        }
-    }
-
-    fn record_of(&self, services: &Assignment) -> Record {
-        let mut record = Record { services: services.clone(), ..self.placement.record.clone() };
-
-        // `services` can include hosts that the new placement lacks, so add their names.
-        if let Some(earlier) = &self.placement.earlier.record {
-            record.hosts.extend(earlier.hosts.clone());
-        }
-        for host in &self.placement.hosts {
-            if services.values().any(|nodes| nodes.contains(&host.id)) {
-                record.hosts.insert(host.id, host.name.clone());
-            }
-        }
-        record
-    }
-}
-
 impl Overrides {
     /// Renders the two interim overrides. Both start from the old placement, and remove hosts.
     ///
     /// [`Phase::Present`] keeps the hosts on which the service's data is usable now.
     /// [`Phase::Fenced`] also removes the hosts that the service is leaving.
     pub(crate) fn new(release: &Release<'_>) -> Self {
-        let renderer = Renderer {
-            source: &release.facts.source,
-            placement: release.placement,
-            layout: &release.layout,
-        };
-        let hint = old_assignment(renderer.placement);
+        let placement = release.placement;
+        let hint = old_assignment(placement);
 
         let mut present = hint.clone();
         let mut fenced = hint.clone();
@@ -106,12 +68,12 @@ impl Overrides {
             }
         }
 
-        let recorded = renderer.record_of(&hint);
-        let placed = &renderer.placement.record;
+        let recorded = record_of(placement, &hint);
+        let placed = &placement.record;
         Self {
-            present_texts: renderer.texts(&recorded, &renderer.record_of(&present)),
-            fenced_texts: renderer.texts(&recorded, &renderer.record_of(&fenced)),
-            final_texts: renderer.texts(placed, placed),
+            present_texts: render(release, &recorded, &record_of(placement, &present)),
+            fenced_texts: render(release, &recorded, &record_of(placement, &fenced)),
+            final_texts: render(release, placed, placed),
             hint,
             present,
         }
@@ -135,14 +97,38 @@ impl Overrides {
     }
 }
 
+/// Renders the files that record `recorded`, and select the hosts in `selected`.
+fn render(release: &Release<'_>, recorded: &Record, selected: &Record) -> Texts {
+    let Source { override_file, selection_file, .. } = &release.facts.source;
+    let body = text::body(&release.layout, recorded, &file_name(&selection_file.path));
+    Texts {
+        selection: selection_file.text_with(&text::selection(&release.layout, selected)),
+        override_file: override_file.text_with(&body),
+    }
+}
+
+fn record_of(placement: &Placement<'_>, services: &Assignment) -> Record {
+    let mut record = Record { services: services.clone(), ..placement.record.clone() };
+
+    // `services` can include hosts that the new placement lacks, so add their names.
+    if let Some(earlier) = &placement.earlier.record {
+        record.hosts.extend(earlier.hosts.clone());
+    }
+    for host in &placement.hosts {
+        if services.values().any(|nodes| nodes.contains(&host.id)) {
+            record.hosts.insert(host.id, host.name.clone());
+        }
+    }
+    record
+}
+
 /// Returns the hosts of each service before the deployment. A new service gets its new hosts.
 fn old_assignment(placement: &Placement<'_>) -> Assignment {
     let mut assignment = placement.record.services.clone();
     for (service, hosts) in &mut assignment {
         // If all of a service's old hosts have left the cluster, keep naming them in the interim
         // override. A repeated command can then still see that the service's data was lost.
-        let recorded =
-            placement.earlier.record.as_ref().and_then(|record| record.services.get(service));
+        let recorded = placement.earlier.hosts_of(service);
         if let Some(old_hosts) = placement.before.get(service.as_str()).or(recorded) {
             hosts.clone_from(old_hosts);
         }

@@ -18,7 +18,7 @@ use super::{
     workload::{Workload, WorkloadInput},
 };
 use crate::{
-    deploy::facts::{Facts, container::Container, fleet::Fleet, host::Host, views::Views},
+    deploy::facts::{Facts, container::Container, host::Host},
     place::{layout::Layout, placement::Placement},
     read::project::Service,
 };
@@ -41,36 +41,19 @@ pub(crate) struct Release<'a> {
 impl<'a> Release<'a> {
     /// Fails if data has no safe plan, or if an image has no source.
     pub(crate) fn plan(facts: &'a Facts, placement: &'a Placement<'a>) -> anyhow::Result<Self> {
-        let Facts { fleet, views, recipes, options, .. } = facts;
-        let data = DataPlan::new(placement, fleet, &facts.data)?;
+        let Facts { fleet, recipes, .. } = facts;
+        let data = DataPlan::new(facts, placement)?;
         let baseline =
             Baseline::new(fleet, &Backends::new(placement.layout.project, facts.traffic.clone()));
-        let input = WorkloadInput {
-            placement,
-            fleet,
-            views,
-            data: &data,
-            named: &options.services,
-            running: &baseline.running,
-        };
+        let input = WorkloadInput { placement, facts, data: &data, running: &baseline.running };
         let workload = input.workload(recipes)?;
 
-        let demands = Demands {
-            placement,
-            fleet,
-            views,
-            recipes,
-            scope: &workload.scope,
-            services: &workload.created,
-            data: &data,
-            pulls_all: options.pulls_all,
-            now: facts.observed / 1_000_000_000,
-        };
+        let demands = Demands { placement, facts, workload: &workload, data: &data };
         let images = demands.situation().and_then(|situation| images::Plan::new(&situation));
         let images = images.map_err(|refusal| refusal.explain(facts))?;
 
         let updates = files::updates(facts, placement, &data)?;
-        let orphans = orphans(placement, fleet, views);
+        let orphans = orphans(facts, placement);
         let layout = Layout { encrypts_new: facts.review.encrypts_new, ..placement.layout.clone() };
         let mut release =
             Self { facts, placement, layout, data, baseline, workload, updates, images, orphans };
@@ -103,11 +86,8 @@ impl<'a> Release<'a> {
         let workspace = &self.facts.fleet.workspace;
         let view = self.facts.views.of(host);
         let mounted = services.iter().flat_map(|service| view.mounted_by(service));
-        let inside: Paths = mounted.filter_map(|path| workspace.inside(&path)).collect();
-
-        let targets =
-            inside.iter().filter_map(|path| self.facts.files.mounted.link_targets.get(path));
-        inside.iter().chain(targets).collect()
+        let inside = mounted.filter_map(|path| workspace.inside(&path)).collect();
+        self.facts.files.directory.with_targets(inside)
     }
 
     /// Returns the services that are placed on `host`, and that its own configuration has.
@@ -115,10 +95,6 @@ impl<'a> Release<'a> {
         let project = &self.facts.views.of(host).project;
         let placed = project.services_where(|name, _| self.placement.record.places(name, host));
         placed.into_iter().map(Into::into).collect_tree()
-    }
-
-    pub(crate) fn watched_paths(&self, host: NodeId) -> WatchedPaths<'a> {
-        WatchedPaths::new(host, self.facts, &self.data)
     }
 
     /// Describes the mounts of the running containers. `host` is either the observed state, or a
@@ -135,8 +111,8 @@ impl<'a> Release<'a> {
 
         let mounts = HostMounts {
             before: &self.facts.fleet.hosts[&host.id],
-            paths: self.watched_paths(host.id),
-            mounted: &self.facts.files.mounted,
+            paths: WatchedPaths::new(host.id, self.facts, &self.data),
+            files: &self.facts.files,
             restartable,
             update: self.updates.get(&host.id),
         };
@@ -206,14 +182,10 @@ impl<'a> Release<'a> {
 
 /// Lists the services that have containers on each host, but are in neither the project nor the
 /// host's own version of it.
-fn orphans(
-    placement: &Placement<'_>,
-    fleet: &Fleet,
-    views: &Views,
-) -> BTreeMap<NodeId, BTreeSet<String>> {
+fn orphans(facts: &Facts, placement: &Placement<'_>) -> BTreeMap<NodeId, BTreeSet<String>> {
     let mut orphans = BTreeMap::new();
-    for host in fleet.hosts.values() {
-        let projects = [placement.layout.project, &views.of(host.id).project];
+    for host in facts.fleet.hosts.values() {
+        let projects = [placement.layout.project, &facts.views.of(host.id).project];
         let services = host.services_where(|container| {
             projects.iter().all(|project| !project.services.contains_key(container.service()))
         });

@@ -9,7 +9,7 @@ use super::{
     scope::{Scope, with_dependencies},
 };
 use crate::{
-    deploy::facts::{fleet::Fleet, host::Host, recipes::Recipes, views::Views},
+    deploy::facts::{Facts, host::Host, recipes::Recipes},
     place::placement::Placement,
 };
 
@@ -24,11 +24,8 @@ pub(crate) struct Workload {
 /// The input of a [`Workload`].
 pub(crate) struct WorkloadInput<'a> {
     pub(crate) placement: &'a Placement<'a>,
-    pub(crate) fleet: &'a Fleet,
-    pub(crate) views: &'a Views,
+    pub(crate) facts: &'a Facts,
     pub(crate) data: &'a DataPlan,
-    /// The services that the operator has named.
-    pub(crate) named: &'a [String],
     /// The services that ran before the deployment.
     pub(crate) running: &'a BTreeSet<String>,
 }
@@ -37,7 +34,7 @@ impl WorkloadInput<'_> {
     pub(crate) fn workload(&self, recipes: &Recipes) -> anyhow::Result<Workload> {
         let scope = self.scope(recipes)?;
         let mut workload = Workload { scope, started: BTreeMap::new(), created: BTreeMap::new() };
-        for host in self.fleet.hosts.values() {
+        for host in self.facts.fleet.hosts.values() {
             let started = self.started(host, &workload.scope);
             workload.created.insert(host.id, self.created(host, &workload.scope, &started));
             workload.started.insert(host.id, started);
@@ -46,9 +43,9 @@ impl WorkloadInput<'_> {
     }
 
     fn scope(&self, recipes: &Recipes) -> anyhow::Result<Scope> {
-        let Self { placement, fleet, running, .. } = *self;
+        let Self { placement, facts: Facts { fleet, options, .. }, running, .. } = *self;
         let project = placement.layout.project;
-        let mut scope = Scope::new(project, self.named)?;
+        let mut scope = Scope::new(project, &options.services)?;
 
         // Even if only some services are named, start those again that the deployment stops.
         let is_disruptive = fleet.local().deployment.pending.is_some()
@@ -60,7 +57,7 @@ impl WorkloadInput<'_> {
         scope.support(project, restarted.into_iter().map(Into::into).collect_tree());
 
         // Also update the services on whose images the named ones are based.
-        let enabled = &self.views.local.enabled | running;
+        let enabled = &self.facts.views.local.enabled | running;
         let named = recipes.all.iter().filter(|recipe| scope.named.contains(&recipe.service));
         let mut bases: Vec<_> =
             named.flat_map(|recipe| &recipe.bases).map(|base| base.service.clone()).collect();
@@ -70,7 +67,7 @@ impl WorkloadInput<'_> {
     }
 
     fn started(&self, host: &Host, scope: &Scope) -> BTreeSet<String> {
-        let view = self.views.of(host.id);
+        let view = self.facts.views.of(host.id);
         let wanted = &(&view.enabled | self.running) | &scope.named;
         let mut started = with_dependencies(&view.project, wanted);
         started.retain(|name| scope.starts(name) && self.belongs_on(name, host));
@@ -97,7 +94,7 @@ impl WorkloadInput<'_> {
 
     fn belongs_on(&self, service: &str, host: &Host) -> bool {
         self.placement.record.places(service, host.id)
-            && self.views.of(host.id).project.services.contains_key(service)
+            && self.facts.views.of(host.id).project.services.contains_key(service)
     }
 }
 

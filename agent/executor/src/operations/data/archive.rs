@@ -10,7 +10,7 @@ use std::{
     panic,
     path::{Path, PathBuf},
     process::{ChildStdin, Command, Stdio},
-    thread::{self, ScopedJoinHandle},
+    thread,
 };
 
 use anyhow::{Context as _, bail, ensure};
@@ -21,7 +21,7 @@ use super::{
     entries::{self, Scope},
     mounts::resolve,
 };
-use crate::operations::step::Host;
+use crate::operations::{join, step::Host};
 
 /// Writes an archive whose only top-level entry is the file or directory at `path`.
 pub(super) fn send(host: &Host, path: &Path, output: &mut dyn Write) -> anyhow::Result<()> {
@@ -160,10 +160,6 @@ fn only_entry(directory: &Path) -> anyhow::Result<PathBuf> {
         [child] => Ok(child.path()),
         _ => bail!("{} does not have exactly one copy", directory.display()),
     }
-}
-
-fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
 }
 
 const PARTIAL: &str = "partial";

@@ -16,8 +16,8 @@ use std::{
 use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
 
-use super::entries::{self, Entry, Scope, unreadable};
-use crate::operations::step::Host;
+use super::entries::{self, Entry, Scope};
+use crate::{operations::step::Host, tree::unreadable};
 
 /// Returns the SHA-256 of one line for each file, or nothing for a missing path.
 ///

@@ -12,11 +12,11 @@ use std::{
 };
 
 use anyhow::Context as _;
-use nix::errno::Errno;
 
 use crate::{
     operations::step::Host,
     protocol::data::{Content, PLACEHOLDER},
+    tree::{if_present, unreadable},
 };
 
 /// The directory for the stores at the top of a file system.
@@ -137,34 +137,19 @@ pub(super) fn is_placeholder(path: &Path) -> anyhow::Result<bool> {
 
 /// Returns the text of the symbolic link at `path`, if there is one.
 pub(super) fn link_at(path: &Path) -> anyhow::Result<Option<OsString>> {
-    match path.read_link() {
-        Ok(target) => Ok(Some(target.into())),
-        Err(error) if is_absent(&error) || error.kind() == io::ErrorKind::InvalidInput => Ok(None),
-        Err(error) => Err(error).with_context(|| unreadable(path)),
+    match if_present(path.read_link()) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
+        result => Ok(result.with_context(|| unreadable(path))?.map(Into::into)),
     }
 }
 
 /// Follows symbolic links, and returns `None` if the path leads nowhere.
 pub(super) fn target_of(path: &Path) -> anyhow::Result<Option<Metadata>> {
-    match path.metadata() {
-        Ok(metadata) => Ok(Some(metadata)),
-        Err(error) if is_absent(&error) => Ok(None),
-        Err(error) => Err(error).with_context(|| unreadable(path)),
-    }
+    if_present(path.metadata()).with_context(|| unreadable(path))
 }
 
 pub(super) fn is_directory(path: &Path) -> anyhow::Result<bool> {
     Ok(target_of(path)?.is_some_and(|target| target.is_dir()))
-}
-
-/// Returns whether an error proves that no file has the path.
-pub(super) fn is_absent(error: &io::Error) -> bool {
-    let errno = error.raw_os_error().map(Errno::from_raw);
-    matches!(errno, Some(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP))
-}
-
-pub(super) fn unreadable(path: &Path) -> String {
-    format!("cannot read {}", path.display())
 }
 
 fn sorted_names(host: &Host, directory: &Path, scope: Scope) -> anyhow::Result<Vec<OsString>> {

@@ -4,7 +4,6 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::MetadataExt as _,
-    panic,
     path::Path,
     thread,
 };
@@ -14,10 +13,14 @@ use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
 use super::{
     directories::{parent_of, unremovable},
-    entries::{is_absent, is_directory, unreadable},
+    entries::is_directory,
     mounts::resolve,
 };
-use crate::protocol::data::MarkerVerb;
+use crate::{
+    operations::join,
+    protocol::data::MarkerVerb,
+    tree::{if_present, unreadable},
+};
 
 /// Returns the number of the path's inode, and the time of its last change.
 pub(super) fn inode(path: &Path) -> anyhow::Result<String> {
@@ -38,10 +41,9 @@ pub(super) fn apply(verb: MarkerVerb, place: &Path, name: &str) -> anyhow::Resul
         MarkerVerb::Remove => as_root_or_owner(directory, || fs::remove_file(&marker))
             .map(|()| false)
             .with_context(|| unremovable(&marker)),
-        MarkerVerb::Find => match as_root_or_owner(directory, || marker.metadata().map(drop)) {
-            Err(error) if is_absent(&error) => Ok(false),
-            result => result.map(|()| true).with_context(|| unreadable(&marker)),
-        },
+        MarkerVerb::Find => if_present(as_root_or_owner(directory, || marker.metadata().map(drop)))
+            .map(|marker| marker.is_some())
+            .with_context(|| unreadable(&marker)),
     }
 }
 
@@ -62,8 +64,7 @@ fn as_root_or_owner(
         setfsuid(Uid::from_raw(owner.uid()));
         action()
     };
-    thread::scope(|scope| scope.spawn(as_owner).join())
-        .unwrap_or_else(|payload| panic::resume_unwind(payload))
+    thread::scope(|scope| join(scope.spawn(as_owner)))
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use std::{
 use anyhow::Context as _;
 use weft_host::container::volumes::is_shared_file_system;
 
-use super::entries::{is_placeholder, link_at, target_of, unreadable};
+use super::entries::{is_placeholder, link_at, target_of};
+use crate::tree::unreadable;
 
 /// The type of the topmost file system at each mount point.
 pub(super) struct Mounts(BTreeMap<PathBuf, String>);

@@ -12,12 +12,13 @@ use anyhow::{Context as _, ensure};
 use super::{
     attributes::{copy_attributes, copy_label},
     directories::{self, parent_of, unremovable},
-    entries::{self, Scope, content_of, is_directory, is_placeholder, target_of, unreadable},
+    entries::{self, Scope, content_of, is_directory, is_placeholder, target_of},
     mounts::{Mounts, resolve},
 };
 use crate::{
     operations::step::Host,
     protocol::data::{Content, PLACEHOLDER},
+    tree::unreadable,
 };
 
 /// Moves the place's data, if it has any, to the path `copy`.

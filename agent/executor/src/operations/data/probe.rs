@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use rustix::fs::statvfs;
 
 use super::{
-    entries::{STORES, content_of, is_absent, target_of, unreadable},
+    entries::{STORES, content_of, target_of},
     mounts::{Mounts, resolve},
     records,
 };
@@ -19,7 +19,7 @@ use crate::{
     ancestors,
     operations::step::Host,
     protocol::data::{Content, Probe},
-    tree::if_present,
+    tree::{if_present, is_denied, unreadable},
 };
 
 /// A project's stores. One is beside its records, and every other file system has one at its top.
@@ -129,15 +129,7 @@ pub(super) fn measure(host: &Host, root: &Path) -> anyhow::Result<u64> {
 
 /// Tolerates a file that the running service deletes while its data is measured.
 fn unless_deleted<T>(result: io::Result<T>, directory: &Path) -> anyhow::Result<Option<T>> {
-    match result {
-        Err(error) if is_absent(&error) => Ok(None),
-        result => result.map(Some).with_context(|| unreadable(directory)),
-    }
-}
-
-fn is_denied(error: &anyhow::Error) -> bool {
-    let cause = error.downcast_ref::<io::Error>();
-    cause.is_some_and(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
+    if_present(result).with_context(|| unreadable(directory))
 }
 
 /// The unit of `st_blocks`.

@@ -1,14 +1,12 @@
 //! Stores a project's records, so that a crash leaves either the old or the new version.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use weft_storage::write_atomic;
 
-use super::{directories, entries::unreadable};
+use super::directories;
+use crate::tree::unreadable;
 
 pub(super) fn directory(project: &str) -> PathBuf {
     Path::new("/var/lib/weft-deploy").join(project)
@@ -16,11 +14,8 @@ pub(super) fn directory(project: &str) -> PathBuf {
 
 pub(super) fn read(directory: &Path, name: &str) -> anyhow::Result<Option<String>> {
     let path = directory.join(name);
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| unreadable(&path)),
-    }
+    let bytes = weft_storage::read(&path)?;
+    bytes.map(String::from_utf8).transpose().with_context(|| unreadable(&path))
 }
 
 pub(super) fn write(directory: &Path, name: &str, json: &str) -> anyhow::Result<()> {
@@ -30,7 +25,7 @@ pub(super) fn write(directory: &Path, name: &str, json: &str) -> anyhow::Result<
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
+    use std::{fs, os::unix::fs::MetadataExt as _};
 
     use super::*;
 

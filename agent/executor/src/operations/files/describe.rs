@@ -1,7 +1,6 @@
 //! Describes the files that this host has.
 
 use std::{
-    fs::Metadata,
     io,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::Path,
@@ -28,7 +27,7 @@ use crate::{
         Abridged, DescribeFiles, Description, ListFiles, SaveIndex, Stamp, StampFiles, Versions,
         versions_checksum,
     },
-    tree::{self, Content, Entry, Tree, Visit, if_present, unreadable},
+    tree::{self, Content, Entry, Tree, Visit, change_time, if_present, unreadable},
 };
 
 /// The size above which a stamp has the file's size and time in place of its checksum. Reading a
@@ -189,10 +188,6 @@ fn creation_time(path: &Path) -> io::Result<i64> {
 
     let time = status.stx_btime;
     Ok(time.tv_sec.saturating_mul(1_000_000_000).saturating_add(time.tv_nsec.into()))
-}
-
-fn change_time(metadata: &Metadata) -> i64 {
-    metadata.ctime().saturating_mul(1_000_000_000).saturating_add(metadata.ctime_nsec())
 }
 
 fn is_forbidden(error: &io::Error) -> bool {

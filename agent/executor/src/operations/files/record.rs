@@ -20,24 +20,20 @@ struct Record {
 }
 
 impl Operation for ChecksumRecord {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<String> {
         Ok(text_checksum(&read(step)?))
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 
 impl Operation for PatchRecord {
+    const ACCOUNT: Account<'static> = Account::Root;
+
     fn perform(self, step: &mut Step<'_>) -> anyhow::Result<bool> {
         let Some(json) = self.patch.apply(&read(step)?) else { return Ok(false) };
         WriteRecord { name: RECORD.into(), json }.perform(step)?;
         Ok(true)
-    }
-
-    fn account(&self) -> Account<'_> {
-        Account::Root
     }
 }
 

@@ -1,21 +1,15 @@
 //! Reads and writes small text files, such as the override.
 
-use std::{
-    fs::{self, File, Permissions},
-    io::{self, Write as _},
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
-    path::Path,
-};
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use anyhow::Context as _;
+use weft_storage::{Draft, FileError};
 
 use crate::{
     operations::{Operation, step::Step},
     protocol::files::{ReadFiles, RemoveFiles, TextFile, WriteFiles},
     tree::if_present,
 };
-
-const DRAFT: &str = ".weft-draft";
 
 impl Operation for ReadFiles {
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<Vec<Option<TextFile>>> {
@@ -30,8 +24,7 @@ impl Operation for ReadFiles {
 impl Operation for WriteFiles {
     fn perform(self, _: &mut Step<'_>) -> anyhow::Result<()> {
         for file in &self.files {
-            replace(Path::new(&file.path), &file.text)
-                .with_context(|| format!("cannot write {}", file.path))?;
+            replace(Path::new(&file.path), &file.text)?;
         }
         Ok(())
     }
@@ -51,23 +44,11 @@ fn read(path: &str) -> io::Result<TextFile> {
     Ok(TextFile { modified, text: String::from_utf8_lossy(&fs::read(path)?).into() })
 }
 
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+fn replace(path: &Path, text: &str) -> Result<(), FileError> {
     if fs::read(path).is_ok_and(|present| present == text.as_bytes()) {
         return Ok(());
     }
-
-    let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-
-    // An interrupted deployment can have left a draft that belongs to another user.
-    let draft_path = directory.join(DRAFT);
-    if_present(fs::remove_file(&draft_path))?;
-    let mut draft = File::create_new(&draft_path)?;
-    draft.write_all(text.as_bytes())?;
-    draft.set_permissions(Permissions::from_mode(0o644))?;
-    draft.sync_all()?;
-
-    fs::rename(&draft_path, path)?;
-    File::open(directory)?.sync_all()
+    Draft::new(path, text.as_bytes(), 0o644)?.commit()
 }
 
 #[cfg(test)]

@@ -6,12 +6,14 @@
 use std::{
     collections::BTreeMap,
     fs::Metadata,
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use anyhow::Context as _;
-use weft_executor::paths::{Paths, checksum, normalise};
+use weft_executor::{
+    paths::{Paths, checksum, normalise},
+    tree::change_time,
+};
 
 use crate::deploy::{facts::recipes::Recipe, observe::recipes::context::Filter};
 
@@ -62,8 +64,7 @@ impl Snapshot {
     fn add(&mut self, path: &Path, metadata: &Metadata) {
         // A directory's time also changes with the files in it that are no sources.
         if !metadata.is_dir() {
-            let time = metadata.ctime() * 1_000_000_000 + metadata.ctime_nsec();
-            self.changes.insert(normalise(path), time);
+            self.changes.insert(normalise(path), change_time(metadata));
         }
     }
 }

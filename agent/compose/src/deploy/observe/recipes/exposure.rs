@@ -29,6 +29,7 @@ use crate::{
 
 /// The absolute paths on this host that belong to services.
 pub(super) struct Holdings<'a> {
+    pub(super) view: &'a View,
     workspace: &'a Workspace,
     /// The paths in which a service can keep files of its own.
     data: Paths,
@@ -41,7 +42,7 @@ pub(super) struct Holdings<'a> {
 }
 
 impl<'a> Holdings<'a> {
-    pub(super) fn new(view: &View, plan: &DataPlan, observer: &'a Observer<'a>) -> Self {
+    pub(super) fn new(view: &'a View, plan: &DataPlan, observer: &'a Observer<'a>) -> Self {
         let workspace = observer.workspace();
         let mut data = absolute(&plan.paths, workspace);
         // Only Git can tell what a service has written among the declared files.
@@ -67,7 +68,8 @@ impl<'a> Holdings<'a> {
         let is_writable =
             services.any(|service| inventory::writes_directory(project, service, workspace));
         let directory = is_writable.then_some(workspace.directory.as_path());
-        Self { workspace, data, directory, secrets, inputs: absolute(&view.inputs, workspace) }
+        let inputs = absolute(&view.inputs, workspace);
+        Self { view, workspace, data, directory, secrets, inputs }
     }
 
     /// Completes `context`, and adds what it exposes to `recipe`.

@@ -20,40 +20,29 @@ use super::{
     dockerfile::References,
     exposure::Holdings,
 };
-use crate::deploy::facts::{
-    recipes::{Base, Context, Identity, OutsideFile, Recipe, Secret},
-    views::View,
-};
+use crate::deploy::facts::recipes::{Base, Context, Identity, OutsideFile, Recipe, Secret};
 
-/// Reads the recipes of one host's configuration.
-pub(super) struct Reader<'a> {
-    pub(super) view: &'a View,
-    pub(super) holdings: &'a Holdings<'a>,
-}
+/// Returns `None` if the service has no build, or if it names an image and lacks its context,
+/// as where another machine builds and pushes it.
+pub(super) fn read(holdings: &Holdings<'_>, service: &str) -> anyhow::Result<Option<Recipe>> {
+    let definition = &holdings.view.project.services[service];
+    let Some(build) = &definition.build else { return Ok(None) };
 
-impl Reader<'_> {
-    /// Returns `None` if the service has no build, or if it names an image and lacks its context,
-    /// as where another machine builds and pushes it.
-    pub(super) fn read(&self, service: &str) -> anyhow::Result<Option<Recipe>> {
-        let definition = &self.view.project.services[service];
-        let Some(build) = &definition.build else { return Ok(None) };
+    let lacks_context = local_path(&build["context"]).is_some_and(|context| !context.exists());
+    if lacks_context && !definition.image.is_empty() {
+        return Ok(None);
+    }
 
-        let lacks_context = local_path(&build["context"]).is_some_and(|context| !context.exists());
-        if lacks_context && !definition.image.is_empty() {
-            return Ok(None);
-        }
-
-        let mut partial = PartialRecipe::new(self, service);
-        partial
+    let mut partial = PartialRecipe::new(holdings, service);
+    partial
             .add_build(service)
             .with_context(|| format!("cannot read the sources of {service}, which are the files that .dockerignore does not list"))?;
-        Ok(Some(partial.finish()))
-    }
+    Ok(Some(partial.finish()))
 }
 
 /// A recipe that is being read.
 struct PartialRecipe<'a> {
-    reader: &'a Reader<'a>,
+    holdings: &'a Holdings<'a>,
     recipe: Recipe,
     settings: Sha256,
     sources: Sha256,
@@ -62,15 +51,15 @@ struct PartialRecipe<'a> {
 }
 
 impl<'a> PartialRecipe<'a> {
-    fn new(reader: &'a Reader<'a>, service: &str) -> Self {
-        let definition = &reader.view.project.document["services"][service];
+    fn new(holdings: &'a Holdings<'a>, service: &str) -> Self {
+        let definition = &holdings.view.project.document["services"][service];
         let recipe = Recipe {
             service: service.into(),
-            is_named: !reader.view.project.services[service].image.is_empty(),
+            is_named: !holdings.view.project.services[service].image.is_empty(),
             aliases: strings(&definition["build"]["tags"]).map(Into::into).collect(),
             ..Recipe::default()
         };
-        Self { reader, recipe, settings: Sha256::new(), sources: Sha256::new(), stack: Vec::new() }
+        Self { holdings, recipe, settings: Sha256::new(), sources: Sha256::new(), stack: vec![] }
     }
 
     fn finish(self) -> Recipe {
@@ -84,7 +73,7 @@ impl<'a> PartialRecipe<'a> {
         if self.recipe.in_place.contains_key(service) || self.is_being_read(service) {
             return Ok(());
         }
-        let definition = &self.reader.view.project.document["services"][service];
+        let definition = &self.holdings.view.project.document["services"][service];
         let original = &definition["build"];
         if original.is_null() {
             return Ok(());
@@ -134,7 +123,7 @@ impl<'a> PartialRecipe<'a> {
             .map(canonical_tag)
             .collect();
 
-        let project = &self.reader.view.project;
+        let project = &self.holdings.view.project;
         let own_tag = canonical_tag(&project.image_of(&self.recipe.service));
         for service in project.services_where(|_, service| service.build.is_some()) {
             let tag = canonical_tag(&project.image_of(service));
@@ -207,7 +196,7 @@ impl<'a> PartialRecipe<'a> {
         let mut context =
             Context { name, root, dockerfile: dockerfile.map(Into::into), ..Context::default() };
         let filter = Filter::open(&context)?;
-        let survey = self.reader.holdings.survey(&mut context, &filter, &mut self.recipe)?;
+        let survey = self.holdings.survey(&mut context, &filter, &mut self.recipe)?;
         survey.add_to(&mut self.sources, &context);
         self.recipe.contexts.push(context);
         Ok(())
@@ -215,7 +204,7 @@ impl<'a> PartialRecipe<'a> {
 
     /// Adds the secrets that `build` mounts. As for Docker's cache, they are not sources.
     fn add_secrets(&mut self, build: &Value) {
-        let view = self.reader.view;
+        let view = self.holdings.view;
         for reference in build["secrets"].as_array().into_iter().flatten() {
             let key = reference.get("source").unwrap_or(reference).as_str().unwrap_or_default();
             let definition = &view.project.secrets[key];

@@ -33,17 +33,14 @@ pub(crate) fn bypassed_rules(release: &Release<'_>, host: &Host) -> anyhow::Resu
             reading.with_context(|| format!("the firewall of {} has not been read", host.name))?;
         let Some(chain) = reading else { continue };
 
-        hazards.push(Hazard {
-            problem: format!(
-                "A firewall rule on {} drops traffic by the subnet or interface of the bridge {bridge} \
-                 ({chain}). It will miss the weft network, so the project's ports may open.",
-                host.name
-            ),
-            remedy: "Make the rule match the port instead, as with `-m conntrack --ctorigdstport PORT`, \
-                     or bind the ports to 127.0.0.1."
-                .into(),
-            needs_consent: true,
-        });
+        let problem = format!(
+            "A firewall rule on {} drops traffic by the subnet or interface of the bridge {bridge} \
+             ({chain}). It will miss the weft network, so the project's ports may open.",
+            host.name
+        );
+        let remedy = "Make the rule match the port instead, as with `-m conntrack --ctorigdstport PORT`, \
+                 or bind the ports to 127.0.0.1.";
+        hazards.push(Hazard::needing_consent(problem, remedy));
     }
     Ok(hazards)
 }

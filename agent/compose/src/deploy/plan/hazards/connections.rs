@@ -47,16 +47,15 @@ fn bridge_neighbours(placement: &Placement<'_>, host: &Host, name: &str) -> Vec<
             .collect();
 
         if is_bridge && !neighbours.is_empty() {
-            hazards.push(Hazard {
-                problem: format!(
-                    "{name} will lose its connection to {} on {}, because the bridge network {network} \
-                     does not span hosts.",
-                    join_with_and(neighbours.into_iter().map(Container::name)),
-                    host.name
-                ),
-                remedy: format!("Keep {name} on {}, or move them all to a weft network.", host.name),
-                needs_consent: true,
-            });
+            let problem = format!(
+                "{name} will lose its connection to {} on {}, because the bridge network {network} \
+                 does not span hosts.",
+                join_with_and(neighbours.into_iter().map(Container::name)),
+                host.name
+            );
+            let remedy =
+                format!("Keep {name} on {}, or move them all to a weft network.", host.name);
+            hazards.push(Hazard::needing_consent(problem, remedy));
         }
     }
     hazards
@@ -89,13 +88,10 @@ fn socket_proxy(placement: &Placement<'_>, host: &Host, name: &str) -> Option<Ha
             && networks.iter().any(|network| container.networks.contains(*network))
     })?;
 
-    Some(Hazard {
-        problem: format!(
-            "{} reads Docker's socket, so it will no longer find {name} on another host.",
-            proxy.name()
-        ),
-        remedy: "If it is your proxy, keep them together, or give it weft's Docker API: see `weft network update --docker-api`."
-            .into(),
-        needs_consent: true,
-    })
+    let problem = format!(
+        "{} reads Docker's socket, so it will no longer find {name} on another host.",
+        proxy.name()
+    );
+    let remedy = "If it is your proxy, keep them together, or give it weft's Docker API: see `weft network update --docker-api`.";
+    Some(Hazard::needing_consent(problem, remedy))
 }

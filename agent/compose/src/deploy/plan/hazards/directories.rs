@@ -39,13 +39,11 @@ pub(super) fn changed_mounts(release: &Release<'_>) -> Vec<Hazard> {
         } else {
             format!(" instead of {}", lost.describe())
         };
-        hazards.push(Hazard {
-            problem: format!("{name} on {} will mount {}{instead}.", here.name, gained.describe()),
-            remedy: format!(
-                "If this directory is temporary, as a CI workspace is, deploy from {former} instead."
-            ),
-            needs_consent: true,
-        });
+        let problem = format!("{name} on {} will mount {}{instead}.", here.name, gained.describe());
+        let remedy = format!(
+            "If this directory is temporary, as a CI workspace is, deploy from {former} instead."
+        );
+        hazards.push(Hazard::needing_consent(problem, remedy));
     }
     hazards
 }

@@ -5,10 +5,13 @@ use std::path::{Path, PathBuf};
 use weft_executor::protocol::data::Content;
 use weft_host::container::{engine, volumes::may_hold_data};
 
-use super::{Hazard, homes::UserPaths};
+use super::{
+    Hazard,
+    homes::{self, UserPaths},
+};
 use crate::{
     deploy::{
-        facts::{Facts, fleet::Fleet, host::Host, records::Item, views::mounted_path},
+        facts::{Facts, host::Host, records::Item, views::mounted_path},
         plan::{data::planner::Action, release::Release},
     },
     read::{
@@ -18,11 +21,8 @@ use crate::{
 };
 
 /// Returns the paths on `host` whose content the functions below may need.
-pub(crate) fn paths_to_probe(
-    release: &Release<'_>,
-    host: &Host,
-    user_paths: &UserPaths,
-) -> Vec<String> {
+pub(crate) fn paths_to_probe(release: &Release<'_>, host: &Host) -> Vec<String> {
+    let user_paths = &homes::user_paths(release);
     let Facts { fleet, views, .. } = release.facts;
     let project = &views.of(host.id).project;
     let mut paths: Vec<_> =
@@ -55,21 +55,15 @@ pub(crate) fn paths_to_probe(
 
 /// Reports the filled volumes and paths that a service stops mounting on a host where it stays,
 /// unless their replacement is filled too. An edit of the Compose file or of `.env` can do that.
-pub(crate) fn dropped_data(
-    release: &Release<'_>,
-    host: &Host,
-    user_paths: &UserPaths,
-) -> anyhow::Result<Vec<Hazard>> {
+pub(crate) fn dropped_data(release: &Release<'_>, host: &Host) -> anyhow::Result<Vec<Hazard>> {
+    let user_paths = &homes::user_paths(release);
     let project = &release.facts.views.of(host.id).project;
 
     let mut hazards = Vec::new();
     for name in &release.workload.created[&host.id] {
         let service = &project.services[name];
         let successor = Successor { release, host, project, service, user_paths };
-        let mut containers = host.own_containers();
-        let Some(container) =
-            containers.find(|container| container.service() == name && container.has_run())
-        else {
+        let Some(container) = host.containers_of(name).find(|container| container.has_run()) else {
             continue;
         };
 
@@ -82,15 +76,14 @@ pub(crate) fn dropped_data(
                 } else {
                     format!("the volume {}", old.name)
                 };
-                hazards.push(Hazard {
-                    problem: format!("{name} will start without its data in {data} on {}.", host.name),
-                    remedy: format!(
-                        "The data stays there. To keep using it, mount it at {} again, or copy it to \
-                         the new place first.",
-                        old.destination
-                    ),
-                    needs_consent: true,
-                });
+                let problem =
+                    format!("{name} will start without its data in {data} on {}.", host.name);
+                let remedy = format!(
+                    "The data stays there. To keep using it, mount it at {} again, or copy it to \
+                     the new place first.",
+                    old.destination
+                );
+                hazards.push(Hazard::needing_consent(problem, remedy));
             }
         }
     }
@@ -110,11 +103,12 @@ pub(crate) fn data_without_heir(release: &Release<'_>, host: &Host) -> anyhow::R
 
         for (data, path) in candidates {
             if host.content_of(&path)? == Content::Filled {
-                hazards.push(Hazard {
-                    problem: format!("{name} will start empty on {}, and no service will use the data in {data}.", host.name),
-                    remedy: format!("The data stays there. If it belongs to {name}, mount it."),
-                    needs_consent: true,
-                });
+                let problem = format!(
+                    "{name} will start empty on {}, and no service will use the data in {data}.",
+                    host.name
+                );
+                let remedy = format!("The data stays there. If it belongs to {name}, mount it.");
+                hazards.push(Hazard::needing_consent(problem, remedy));
             }
         }
     }
@@ -258,12 +252,8 @@ impl Successor<'_> {
 
     fn will_be_filled(&self, mount: &Mount) -> anyhow::Result<bool> {
         let release = self.release;
-        let inside = release
-            .facts
-            .fleet
-            .workspace
-            .inside(Path::new(&mount.source))
-            .filter(|_| mount.is_bind());
+        let workspace = &release.facts.fleet.workspace;
+        let inside = workspace.inside(Path::new(&mount.source)).filter(|_| mount.is_bind());
         if inside.is_some_and(|path| !release.data.paths.covers(&path)) {
             // It arrives with the project's files.
             return Ok(true);
@@ -289,13 +279,9 @@ impl Successor<'_> {
 
 /// Reports the paths outside the project that a service mounts, that no deployment copies, and that
 /// are filled on its present host but not on `host`, which it gains. A new service comes from here.
-pub(crate) fn missing_paths(
-    release: &Release<'_>,
-    host: &Host,
-    fleet: &Fleet,
-    user_paths: &UserPaths,
-) -> anyhow::Result<Vec<Hazard>> {
-    let placement = release.placement;
+pub(crate) fn missing_paths(release: &Release<'_>, host: &Host) -> anyhow::Result<Vec<Hazard>> {
+    let Release { placement, facts: Facts { fleet, .. }, .. } = release;
+    let user_paths = homes::user_paths(release);
     let view = release.facts.views.of(host.id);
 
     let mut hazards = Vec::new();
@@ -320,14 +306,12 @@ pub(crate) fn missing_paths(
                 host.content_of(user_paths.get(&(host.id, text.clone())).unwrap_or(&text))
             };
             if content_on(former)? == Content::Filled && content_on(host)? != Content::Filled {
-                hazards.push(Hazard {
-                    problem: format!(
-                        "{name} mounts {text}, which {} has, but {} lacks.",
-                        former.name, host.name
-                    ),
-                    remedy: "weft does not copy that path, so provide it there first.".into(),
-                    needs_consent: true,
-                });
+                let problem = format!(
+                    "{name} mounts {text}, which {} has, but {} lacks.",
+                    former.name, host.name
+                );
+                let remedy = "weft does not copy that path, so provide it there first.";
+                hazards.push(Hazard::needing_consent(problem, remedy));
             }
         }
     }

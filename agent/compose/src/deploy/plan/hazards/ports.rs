@@ -66,10 +66,9 @@ pub(crate) fn check(release: &Release<'_>, host: &Host) -> anyhow::Result<()> {
 fn check_count(release: &Release<'_>, project: &Project, name: &str) -> anyhow::Result<()> {
     let service = &project.services[name];
     let on_weft = release.layout.weft_networks(name);
-    let mut publishing =
-        project.networks_of(service).filter(|network| !network.internal).peekable();
+    let networks = project.publishing_networks(service);
     let is_published_by_weft =
-        publishing.peek().is_some() && publishing.all(|network| on_weft.contains(&network.name));
+        !networks.is_empty() && networks.iter().all(|network| on_weft.contains(&network.name));
 
     let count = service.ports.len();
     ensure!(
@@ -137,12 +136,9 @@ fn check_label_ports(release: &Release<'_>, project: &Project, name: &str) -> an
     };
 
     let own_name = naming::Service::of(&labels).name;
-    let (own, others): (Vec<_>, Vec<_>) = release
-        .facts
-        .traffic
-        .services
-        .iter()
-        .partition(|service| is_own(release, service, own_name.as_ref()));
+    let services = release.facts.traffic.services.iter();
+    let (own, others): (Vec<_>, Vec<_>) =
+        services.partition(|service| is_own(release, service, own_name.as_ref()));
 
     // A label claims nothing if its service is declared, or if its network does not allow the port.
     let networks = project.networks_of(&project.services[name]);

@@ -74,14 +74,12 @@ pub(crate) fn lost_data(release: &Release<'_>) -> Vec<Hazard> {
         let is_chosen = items.clone().any(|surveyed| surveyed.situation.choice.is_some());
 
         if is_lost && !is_chosen {
-            hazards.push(Hazard {
-                problem: format!(
-                    "{name} will start empty on {}, because its data was on a host that has left the cluster.",
-                    fleet.names(hosts)
-                ),
-                remedy: "If you have a backup, restore it before the service's clients start.".into(),
-                needs_consent: true,
-            });
+            let problem = format!(
+                "{name} will start empty on {}, because its data was on a host that has left the cluster.",
+                fleet.names(hosts)
+            );
+            let remedy = "If you have a backup, restore it before the service's clients start.";
+            hazards.push(Hazard::needing_consent(problem, remedy));
         }
     }
     hazards

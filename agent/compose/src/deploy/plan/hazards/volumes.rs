@@ -67,14 +67,12 @@ pub(crate) fn dropped(
             if let Some(path) = abandoned_path(release, units, host, surveyed)
                 && host.content_of(path)? == Content::Filled
             {
-                hazards.push(Hazard {
-                    problem: format!(
-                        "{service} will start without its data in {target} on {}, because {cause}.",
-                        host.name
-                    ),
-                    remedy: format!("The data stays in {path}. To keep using it, {remedy}."),
-                    needs_consent: true,
-                });
+                let problem = format!(
+                    "{service} will start without its data in {target} on {}, because {cause}.",
+                    host.name
+                );
+                let remedy = format!("The data stays in {path}. To keep using it, {remedy}.");
+                hazards.push(Hazard::needing_consent(problem, remedy));
             }
         }
     }

@@ -13,13 +13,10 @@ use super::{
 };
 use crate::{
     deploy::{
-        facts::{
-            container::Container, fleet::Fleet, host::Host, recipes::Recipes, records::KeptBuild,
-            views::Views,
-        },
+        facts::{Facts, container::Container, host::Host, records::KeptBuild},
         plan::{
             data::{DataPlan, planner::Action},
-            scope::Scope,
+            workload::Workload,
         },
     },
     place::placement::Placement,
@@ -32,23 +29,16 @@ use crate::{
 /// The facts from which a deployment derives its [`Situation`].
 pub(crate) struct Demands<'a> {
     pub(crate) placement: &'a Placement<'a>,
-    pub(crate) fleet: &'a Fleet,
-    pub(crate) views: &'a Views,
-    pub(crate) recipes: &'a Recipes,
-    pub(crate) scope: &'a Scope,
-    /// The services that need an image on each host.
-    pub(crate) services: &'a BTreeMap<NodeId, BTreeSet<String>>,
+    pub(crate) facts: &'a Facts,
+    pub(crate) workload: &'a Workload,
     pub(crate) data: &'a DataPlan,
-    pub(crate) pulls_all: bool,
-    /// The Unix time.
-    pub(crate) now: i64,
 }
 
 impl Demands<'_> {
     pub(crate) fn situation(&self) -> Result<Situation, Refusal> {
-        let fleet = self.fleet;
+        let Facts { fleet, recipes, options, observed, .. } = self.facts;
         let mut demands = Vec::new();
-        for (host, services) in self.services {
+        for (host, services) in &self.workload.created {
             for service in services {
                 demands.extend(self.demands(service, *host)?);
             }
@@ -56,7 +46,7 @@ impl Demands<'_> {
 
         let mut tags: BTreeSet<&str> =
             demands.iter().map(|demand| demand.tag.as_str()).collect_tree();
-        let bases = self.recipes.all.iter().flat_map(|recipe| &recipe.bases);
+        let bases = recipes.all.iter().flat_map(|recipe| &recipe.bases);
         tags.extend(bases.map(|base| base.tag.as_str()));
         let mut hosts = BTreeMap::new();
         for host in fleet.hosts.values() {
@@ -64,7 +54,7 @@ impl Demands<'_> {
         }
 
         let local_builds =
-            self.recipes.on(fleet.here).map(|(tag, recipe)| (tag.clone(), recipe.identity.clone()));
+            recipes.on(fleet.here).map(|(tag, recipe)| (tag.clone(), recipe.identity.clone()));
         let before =
             self.placement.before.iter().map(|(service, hosts)| ((*service).into(), hosts.clone()));
         let pending = fleet.local().deployment.pending.clone().unwrap_or_default();
@@ -79,14 +69,14 @@ impl Demands<'_> {
             remembered: pending.images,
             superseded: pending.superseded,
             leaving: self.leaving(),
-            pulls_all: self.pulls_all,
-            now: self.now,
+            pulls_all: options.pulls_all,
+            now: observed / 1_000_000_000,
         })
     }
 
     /// Returns the demands for a service's own image, and for those of its hooks and mounts.
     fn demands(&self, name: &str, host: NodeId) -> Result<Vec<Demand>, Refusal> {
-        let project = &self.views.of(host).project;
+        let project = &self.facts.views.of(host).project;
         let service = &project.services[name];
         check_mounted_images(project, name)?;
 
@@ -104,7 +94,7 @@ impl Demands<'_> {
                 platform: service.platform.clone().filter(|_| !is_auxiliary),
                 policy,
                 build: self.build(host, &tag),
-                is_updated: self.scope.updates(name),
+                is_updated: self.workload.scope.updates(name),
                 has_data: self.data.stateful.contains(name) && !is_auxiliary,
                 tag,
             }
@@ -113,11 +103,12 @@ impl Demands<'_> {
     }
 
     fn build(&self, host: NodeId, tag: &str) -> Option<Build> {
-        let index = self.recipes.index(host, tag)?;
-        let recipe = &self.recipes.all[index];
+        let recipes = &self.facts.recipes;
+        let index = recipes.index(host, tag)?;
+        let recipe = &recipes.all[index];
 
         let bases = recipe.bases.iter().map(|base| {
-            let own = self.recipes.index(host, &base.tag).map(|index| &self.recipes.all[index]);
+            let own = recipes.index(host, &base.tag).map(|index| &recipes.all[index]);
             BaseBuild {
                 tag: base.tag.clone(),
                 identity: own.map(|own| own.identity.clone()),
@@ -138,7 +129,7 @@ impl Demands<'_> {
     }
 
     fn leaving(&self) -> Paths {
-        let here = self.fleet.here;
+        let here = self.facts.fleet.here;
         let items = self.data.items.iter();
         items
             .filter(|surveyed| {
@@ -149,7 +140,7 @@ impl Demands<'_> {
     }
 
     fn store(&self, host: &Host, tags: &BTreeSet<&str>) -> ImageStore {
-        let project = &self.fleet.workspace.project;
+        let project = &self.facts.fleet.workspace.project;
         let mut containers: Vec<_> =
             host.containers.iter().filter(|container| container.has_run()).collect();
         containers.retain(|container| {

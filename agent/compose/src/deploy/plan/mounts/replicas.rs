@@ -13,7 +13,7 @@ use super::{CopiedContent, MountedFile, Replica, Writer};
 use crate::{
     deploy::{
         facts::{
-            Facts, container::Container, files::MountedPaths, host::Host, views::View,
+            Facts, container::Container, files::FileFacts, host::Host, views::View,
             workspace::Workspace,
         },
         plan::{data::DataPlan, files::update::Update},
@@ -36,7 +36,7 @@ pub(crate) struct HostMounts<'a> {
     /// The host as it was observed.
     pub(crate) before: &'a Host,
     pub(crate) paths: WatchedPaths<'a>,
-    pub(crate) mounted: &'a MountedPaths,
+    pub(crate) files: &'a FileFacts,
     /// The services that may restart for a file.
     pub(crate) restartable: BTreeSet<String>,
     /// The changes to the host's files, or `None` on the host that runs the command.
@@ -117,7 +117,7 @@ impl HostMounts<'_> {
             let will_be_replaced = has_kept_running && self.changes(&path);
             let Some(stamp) = host.readings.stamps.get(&path) else {
                 // A container keeps seeing a file that was removed from its host.
-                if will_be_replaced && !self.mounted.directories.contains_key(&path) {
+                if will_be_replaced && !self.files.mounted.directories.contains_key(&path) {
                     files.push(MountedFile { path, will_be_replaced, ..MountedFile::default() });
                 }
                 continue;
@@ -151,8 +151,8 @@ impl HostMounts<'_> {
     /// Returns whether the host's update changes `path`, or the target to which it links.
     fn changes(&self, path: &Path) -> bool {
         let Some(update) = self.update else { return false };
-        update.changes(path)
-            || self.mounted.link_targets.get(path).is_some_and(|target| update.changes(target))
+        let target = self.files.directory.link_targets.get(path);
+        update.changes(path) || target.is_some_and(|target| update.changes(target))
     }
 
     /// Returns the container's directories in the project whose files change with this deployment. On
@@ -160,7 +160,7 @@ impl HostMounts<'_> {
     fn changed_directories(&self, container: &Container) -> Paths {
         let since = container.started().max(self.before.mounts.checked);
         let mut directories = Paths::from_iter(self.paths.of(container.service()));
-        directories.retain(|path| match self.mounted.directories.get(path) {
+        directories.retain(|path| match self.files.mounted.directories.get(path) {
             None => false,
             Some(changed) if self.paths.is_here => *changed > since,
             Some(_) => self.changes(path),
@@ -177,11 +177,8 @@ impl HostMounts<'_> {
         let mut contents = BTreeMap::new();
         for inline in inline_contents(view, &view.project.services[container.service()]) {
             let wanted = hex::encode(Sha256::digest(inline.content));
-            let found = host
-                .readings
-                .copied_contents
-                .get(container.name())
-                .and_then(|checksums| checksums.get(&inline.name));
+            let checksums = host.readings.copied_contents.get(container.name());
+            let found = checksums.and_then(|checksums| checksums.get(&inline.name));
             // Prefer the record, because the service may have changed the file.
             let copied = if is_new {
                 Some(&wanted)

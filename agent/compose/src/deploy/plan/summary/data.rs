@@ -20,7 +20,7 @@ use crate::deploy::{
 
 pub(crate) fn add(sections: &mut Sections, deployment: &Deployment<'_>, fleet: &Fleet) {
     for surveyed in &deployment.release.data.items {
-        add_steps(sections, surveyed, deployment, fleet);
+        add_steps(sections, surveyed, deployment);
         add_copies_left(sections, surveyed, fleet);
     }
 
@@ -47,12 +47,8 @@ pub(crate) fn add(sections: &mut Sections, deployment: &Deployment<'_>, fleet: &
     }
 }
 
-fn add_steps(
-    sections: &mut Sections,
-    surveyed: &Surveyed,
-    deployment: &Deployment<'_>,
-    fleet: &Fleet,
-) {
+fn add_steps(sections: &mut Sections, surveyed: &Surveyed, deployment: &Deployment<'_>) {
+    let fleet = &deployment.release.facts.fleet;
     let Surveyed { item, situation, plan, usage, places } = surveyed;
     for step in &plan.steps {
         let host = fleet.name(step.host);

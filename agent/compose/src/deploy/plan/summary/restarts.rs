@@ -88,7 +88,7 @@ fn add_waiting(sections: &mut Sections, deployment: &Deployment<'_>) {
 
     for ((service, Waiting { changed, needs_new_container }), hosts) in waiting {
         let hosts = fleet.names(&hosts);
-        let remedy = if needs_new_container {
+        let duration = if needs_new_container {
             let up = command!("up -d --no-deps --no-build --force-recreate {}", service);
             format!(
                 "until you run `{} {}` on {hosts}",
@@ -102,7 +102,7 @@ fn add_waiting(sections: &mut Sections, deployment: &Deployment<'_>) {
                 command!("{}", service)
             )
         };
-        sections.risks.push(format!("{service} may not use the changes to {changed} {remedy}."));
+        sections.risks.push(format!("{service} may not use the changes to {changed} {duration}."));
     }
 }
 

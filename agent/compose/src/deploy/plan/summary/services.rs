@@ -48,12 +48,8 @@ impl Services<'_> {
                 }
             }
             for name in host.services_where(|_| true) {
-                if placement
-                    .record
-                    .services
-                    .get(&name)
-                    .is_some_and(|hosts| !hosts.contains(&host.id))
-                {
+                let record = &placement.record;
+                if record.services.contains_key(&name) && !record.places(&name, host.id) {
                     departures.entry(name).or_default().insert(host.id);
                 }
             }
@@ -263,11 +259,8 @@ impl Services<'_> {
         }
 
         let dependents = placement.layout.project.services_where(|other, service| {
-            let keeps_running = self
-                .deployment
-                .units
-                .iter()
-                .any(|unit| unit.service == other && unit.may_keep_running());
+            let mut units = self.deployment.units.iter();
+            let keeps_running = units.any(|unit| unit.service == other && unit.may_keep_running());
             service.depends_on.contains_key(name) && keeps_running
         });
         (!dependents.is_empty()).then(|| {

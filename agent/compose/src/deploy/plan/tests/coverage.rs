@@ -14,11 +14,13 @@ const PLANNERS: [&str; 4] =
 const TESTS: [&str; 2] = ["deploy/plan/tests/refusals", "deploy/plan/tests/consents.rs"];
 
 /// The starts of the code that has such messages, each with the brackets that enclose it.
-const BLOCKS: [(&str, [char; 2]); 6] = [
+const BLOCKS: [(&str, [char; 2]); 8] = [
     ("anyhow!", ['(', ')']),
     ("bail!", ['(', ')']),
     ("ensure!", ['(', ')']),
     ("Hazard {", ['{', '}']),
+    ("let problem =", ['=', ';']),
+    ("let remedy =", ['=', ';']),
     ("fn explain", ['{', '}']),
     ("fn needs_consent", ['{', '}']),
 ];

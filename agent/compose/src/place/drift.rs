@@ -126,13 +126,16 @@ pub(crate) fn not_loaded(program: &Program, files: &Files) -> Advice {
     let name = files.placed.as_ref().map_or_default(|file| file.path.to_string_lossy());
     let cause = match files.hiding_file() {
         Some(hiding) => format!("Compose loads {} instead of {name}", hiding.display()),
+        None if !files.is_placed() => {
+            format!("weft will write {name}, which Compose does not load by itself")
+        }
         None => format!("Compose does not load {name} after the project's files"),
     };
     let problem = format!("{cause}, so it can ignore the placement");
 
     let remedy = match files.missing_line() {
         Some(line) => {
-            format!("put `{line}` in {}, and run Compose without -f", program.variables_source())
+            format!("put `{line}` in {}, and omit -f from now on", program.variables_source())
         }
         None => "run Compose without -f".into(),
     };

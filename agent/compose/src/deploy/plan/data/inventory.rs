@@ -44,6 +44,8 @@ pub(crate) struct Use {
     /// Whether the item is a volume, declared data, or a path that appears to hold data rather than
     /// logs or a cache.
     pub(crate) is_essential: bool,
+    /// Whether a service mounts the item in `/etc`, which suggests configuration.
+    pub(crate) is_in_etc: bool,
     /// Whether the services mount only a directory above the item.
     pub(crate) is_inner: bool,
     /// Whether one of `services` is not dormant.
@@ -121,6 +123,7 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet) -> anyhow::Result<BTreeMap
         let is_declared =
             matches!(item, Item::ProjectPath(path) if classes.declared_data.covers(&dotted(path)));
         usage.is_essential |= mount.is_volume() || holds_data(mount) || is_declared;
+        usage.is_in_etc |= !is_declared && mount.target.starts_with("/etc/");
         if let Some(volume) = volume {
             usage.aliases.insert(volume.name.clone());
         }

@@ -98,7 +98,7 @@ fn describe_exposures(
         let paths: Vec<_> = edits.iter().map(|path| path.display()).collect();
         text += &format!(
             "\nA service can write {}, and Git has another version. If the change is yours, run \
-             `{}`. Otherwise list the file in .dockerignore.",
+             `{}`. Otherwise list the file in the .dockerignore of its build context.",
             edits.describe(),
             command!("git add {}", paths)
         );

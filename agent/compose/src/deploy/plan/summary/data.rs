@@ -80,7 +80,7 @@ fn add_steps(sections: &mut Sections, surveyed: &Surveyed, deployment: &Deployme
             }
             Action::HandOver(_) if step.host == fleet.here => {
                 // A database's directory is not edited by hand, but a single file may be.
-                let may_be_configuration = place.probe.is_file || !usage.is_essential;
+                let may_be_configuration = place.probe.is_file || usage.is_in_etc;
                 if matches!(item, Item::ProjectPath(_)) && may_be_configuration {
                     sections.risks.push(format!(
                         "{item} counts as data, and leaves this directory. If you edit it here, add \

@@ -230,6 +230,9 @@ impl Services<'_> {
 
         let closed =
             format!("The ports of {name} will close on each host {when} it restarts there.");
+        let project = placement.layout.project;
+        let follows_data =
+            release.data.stateful.iter().any(|owner| project.is_sidecar_of(name, owner));
         Some(match (has_one_host, could_use_label) {
             (true, _) if !can_spread => {
                 format!(
@@ -237,6 +240,7 @@ impl Services<'_> {
                     if service.has_fixed_address() { "a fixed address" } else { "data" }
                 )
             }
+            (true, _) if follows_data => down,
             (true, true) => {
                 format!("{down} To avoid that, place it on a second host, and {use_label}.")
             }

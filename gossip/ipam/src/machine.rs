@@ -284,6 +284,25 @@ impl Ipam {
         })
     }
 
+    /// Checks that no unreachable node keeps this node from getting the fixed address `ip`, which
+    /// must be in one of the network's subnets.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address must come from a block owner or a holder that is unreachable.
+    pub fn check_reachable(&self, ip: IpAddr, view: &View<'_>) -> Result<(), Refusal> {
+        if self.state.holder_of(&self.network, ip).is_some() {
+            return Ok(());
+        }
+
+        let local = local_view(&self.network, view, &self.state);
+        let reason = refusal::explain_fixed(&local, &self.state, ip);
+        match reason {
+            Refusal::LenderUnreachable { .. } | Refusal::HolderUnreachable { .. } => Err(reason),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the unused addresses that dynamic requests on this node can get, now or from
     /// reachable peers. An IPv6 subnet has millions, so take only as many as needed.
     pub fn obtainable<'a>(

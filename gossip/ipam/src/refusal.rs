@@ -268,7 +268,7 @@ fn count_peer_blocks(
 
 /// Explains why the fixed address `ip` is not available, by naming the owner or holder that this
 /// node is waiting for.
-fn explain_fixed(local: &LocalView<'_>, own: &State, ip: IpAddr) -> Refusal {
+pub(crate) fn explain_fixed(local: &LocalView<'_>, own: &State, ip: IpAddr) -> Refusal {
     let layout = local.layout;
     let network = layout.network().name.clone();
     let owner =

@@ -283,6 +283,19 @@ impl Controller {
         self.lease(network, |machine, view, now| machine.reclaim(endpoint, ip, view, now))
     }
 
+    /// Fails if the fixed address `ip` must come from a node that is unreachable.
+    pub(super) fn check_address_reachable(
+        &self,
+        network: &Network,
+        ip: IpAddr,
+    ) -> Result<(), Refusal> {
+        let cluster = &self.cache.cluster;
+        let machine = self.spaces.of(network.id).expect("the address was requested from it");
+        machine.check_reachable(ip, &cluster.space_view(network.id)).map_err(|why| {
+            Refusal::new(RefusalKind::Unavailable, with_names(cluster, network.id, &why))
+        })
+    }
+
     /// Runs `allocate` on the network's machine, and decides whether a failure is worth waiting for.
     fn lease(
         &mut self,

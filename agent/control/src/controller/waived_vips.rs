@@ -65,7 +65,7 @@ impl Controller {
     }
 
     /// Lets the pending changes to services do without the VIPs for which they wait, and adds those
-    /// to `waived`. Fails at the first change that does not fit in its subnet, which keeps waiting.
+    /// to `waived`. Fails at the first change that could not get its VIP, which keeps waiting.
     pub(super) fn waive_awaited_vips(&mut self, waived: &mut WaivedVips) -> Result<(), Refusal> {
         let mut requests = mem::take(&mut self.requests.pending);
 
@@ -102,6 +102,10 @@ impl Controller {
 
                 match fixed_address(&preview.change.vip, family) {
                     Some(ip) => {
+                        // An agent that has just started may not have reached its peers yet.
+                        if !self.is_warming_up() {
+                            self.check_address_reachable(network, ip)?;
+                        }
                         in_subnet.fixed.insert(ip);
                         free.remove(&ip);
                     }

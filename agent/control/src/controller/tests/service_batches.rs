@@ -111,6 +111,21 @@ fn dry_run_counts_fixed_vips_and_still_checks_them() {
 }
 
 #[test]
+fn dry_run_refuses_a_fixed_vip_whose_owner_is_unreachable() {
+    let mut hosts = Hosts::new(3);
+    create_app(&mut hosts, "10.9.0.0/26");
+    // Each of the addresses has another block owner.
+    let changes = fixed([50, 52, 54]);
+    assert_eq!(dry_run(&mut hosts, &changes), 3);
+
+    hosts.stop(3);
+
+    let rest = &changes[dry_run(&mut hosts, &changes)..];
+    let refusal = DryRun::new(hosts.fork(1)).advance(rest, &|_| None).unwrap_err();
+    assert!(refusal.message.contains("owns its address block, is unreachable"), "{refusal}");
+}
+
+#[test]
 fn dry_run_allocates_vips_only_if_a_refusal_can_depend_on_them() {
     let mut hosts = Hosts::new(1);
     let app = create_app(&mut hosts, "10.9.0.0/29");

@@ -147,7 +147,7 @@ impl Controller {
     /// endpoint that is about to be deleted. After a reboot, that is the container's own old one.
     fn may_end_with_detach(&self, pending: &Pending, refusal: &Refusal) -> bool {
         let is_for_container =
-            matches!(pending.what, PendingRequest::Attach(_) | PendingRequest::Reserve { .. });
+            !matches!(pending.what, PendingRequest::Service(_) | PendingRequest::Services(_));
         let is_taken = refusal.kind == RefusalKind::Conflict
             && matches!(refusal.field, Some("addresses" | "mac" | "ports"));
 

@@ -71,6 +71,24 @@ fn docker_reserves_its_fixed_address_directly_after_a_reboot() {
     assert_matches!(answer, Some(Ok(Answer::Reservation(reserved))) if reserved.ip == ip);
 }
 
+/// Docker publishes a container's ports with a request of its own, after the attach.
+#[test]
+fn port_change_waits_for_the_ports_of_a_lost_endpoint() {
+    let port = json!({"host_port": 8080, "container_port": 80});
+    let mut lab = lab_with_subnets();
+    start(&mut lab, json!({"name": "old", "ports": [port]}));
+    let new = start(&mut lab, json!({"name": "new"})).id;
+    let mut lab = Lab::restore(lab.disk, [new].into(), [].into());
+    lab.sandboxes_exist = false;
+
+    let ports = vec![serde_json::from_value(port).unwrap()];
+    assert_matches!(lab.ask(9, Request::Ports(new, Some(ports))), None);
+    lab.tick_after(2);
+
+    assert_eq!(lab.attached(), [("new".into(), EndpointState::Attached)]);
+    assert_eq!(lab.disk.endpoints.by_id[&new].ports.len(), 1);
+}
+
 #[test]
 fn name_keeps_its_addresses_across_a_reboot_on_a_full_disk() {
     let mut lab = lab();

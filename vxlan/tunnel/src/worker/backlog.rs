@@ -21,13 +21,22 @@ pub(super) struct Backlog {
     /// The unsent bytes that do not wait for the link, such as probes that wait for a dead peer's
     /// MAC address.
     stuck: usize,
+    /// The fewest unsent bytes since the first of the current refusals.
+    lowest_while_refusing: Option<usize>,
     last_short: Instant,
-    last_admitted: Instant,
+    /// The last time that a frame was admitted, or that the backlog shrank during refusals.
+    last_progress: Instant,
 }
 
 impl Backlog {
     pub(super) fn new(now: Instant) -> Self {
-        Self { waiting: 0, stuck: 0, last_short: now, last_admitted: now }
+        Self {
+            waiting: 0,
+            stuck: 0,
+            lowest_while_refusing: None,
+            last_short: now,
+            last_progress: now,
+        }
     }
 
     /// Returns whether a frame of `len` bytes may be sent. `unsent` reads the socket's unsent bytes
@@ -56,13 +65,22 @@ impl Backlog {
         let is_admitted = with_frame <= limit;
         if is_admitted {
             self.waiting = with_frame;
-            self.last_admitted = now;
+            self.lowest_while_refusing = None;
+            self.last_progress = now;
+        } else if self.lowest_while_refusing.is_none() {
+            self.lowest_while_refusing = Some(self.stuck + self.waiting);
         }
         Ok(is_admitted)
     }
 
     fn measured(&mut self, now: Instant, unsent: usize) {
-        let had_time_to_drain = now - self.last_admitted >= DRAIN_TIME;
+        // A slow link needs seconds for a burst. Counting the rest as stuck would admit another.
+        if self.lowest_while_refusing.is_some_and(|lowest| unsent < lowest) {
+            self.lowest_while_refusing = Some(unsent);
+            self.last_progress = now;
+        }
+
+        let had_time_to_drain = now - self.last_progress >= DRAIN_TIME;
         self.stuck = if had_time_to_drain { unsent } else { self.stuck.min(unsent) };
         self.waiting = unsent - self.stuck;
     }
@@ -86,7 +104,7 @@ const BURST_LIMIT: usize = 4 << 20;
 /// The duration of the longest burst, which is about the round trip of a long path.
 const BURST_TIME: Duration = Duration::from_millis(100);
 
-/// The time without new frames after which the remaining bytes count as stuck.
+/// The time without progress after which the remaining bytes count as stuck.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
 
 #[cfg(test)]
@@ -151,6 +169,14 @@ mod tests {
             assert!((1..LIMIT).contains(&uplink.queued), "{}", uplink.queued);
             assert!(uplink.send(1400), "a quiet flow must not lose frames");
         }
+    }
+
+    #[test]
+    fn burst_on_a_slow_link_does_not_count_as_stuck() {
+        let mut uplink = Uplink::new(10);
+        uplink.upload(5000);
+
+        assert!((1..LIMIT).contains(&uplink.queued), "{}", uplink.queued);
     }
 
     #[test]

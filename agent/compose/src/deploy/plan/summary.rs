@@ -13,6 +13,7 @@ use std::{
 };
 
 use serde::Serialize;
+use weft_model::CollectTree as _;
 use weft_terminal::{
     escape,
     output::{Output, join_with_and},
@@ -203,7 +204,14 @@ fn context(deployment: &Deployment<'_>) -> Vec<String> {
 
     let scope = &deployment.release.workload.scope;
     if !scope.is_whole() {
-        lines.push(format!("Only {} will be updated.", join_with_and(&scope.named)));
+        let mut line = format!("Only {} will be updated", join_with_and(&scope.named));
+        // A service that is new, moves or changes its network also gets today's definition.
+        let created = deployment.release.workload.created.values().flatten();
+        let others: BTreeSet<_> = created.filter(|name| !scope.updates(name)).collect_tree();
+        if !others.is_empty() {
+            line += &format!(", apart from the new containers of {}", join_with_and(others));
+        }
+        lines.push(line + ".");
     }
     lines.extend(networks(deployment.release.placement, &deployment.release.layout));
     lines

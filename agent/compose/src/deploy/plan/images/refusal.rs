@@ -148,6 +148,7 @@ mod tests {
         let text = describe_exposures(&["web".into()].into(), &exposures, &workspace);
 
         assert!(text.contains("`git add './app/my code'`"), "{text}");
+        assert!(text.contains("the .dockerignore of its build context"), "{text}");
         assert!(text.contains("Create /srv/other/.dockerignore"), "{text}");
         assert!(text.ends_with("add these lines to ./.dockerignore:\n  data\n  db.key"), "{text}");
     }

@@ -167,6 +167,36 @@ fn label_is_not_advised_to_a_service_that_has_it() {
 }
 
 #[test]
+fn sidecar_of_a_database_is_not_sent_to_a_second_host() {
+    let plan = |web| Recording::edited().service("web", web).place("web=h1").plan().unwrap().text;
+
+    let text = plan(json!({"pid": "service:db"}));
+    assert!(text.contains("web will be down"), "{text}");
+    assert!(!text.contains("second host"), "{text}");
+    assert!(plan(json!({})).contains("place it on a second host"));
+}
+
+#[test]
+fn leaving_logs_are_not_taken_for_configuration() {
+    let plan = |target: &str| {
+        let db = json!({"volumes": {"1": {"target": target}}});
+        Recording::moved().service("db", db).plan().unwrap().text
+    };
+    let hint = "./uploads counts as data, and leaves this directory.";
+
+    assert!(plan("/etc/db").contains(hint));
+    assert!(!plan("/var/log/db").contains(hint));
+}
+
+#[test]
+fn named_deployment_lists_the_other_new_containers() {
+    let planned = Recording::moved().edit("/options/services", json!(["web"])).plan().unwrap();
+
+    let line = "Only web will be updated, apart from the new containers of db.";
+    assert!(planned.text.contains(line), "{}", planned.text);
+}
+
+#[test]
 fn dormant_tool_changes_no_move() {
     let volume = json!({"type": "volume", "source": "data", "target": "/data"});
     let mounts = [bind("/var/lib/shop", "/app"), bind(UPLOADS, "/uploads"), volume];

@@ -14,11 +14,7 @@ pub(super) mod conversion;
 pub(super) mod advice;
 
 use self::advice::{Advice, Level};
-use super::read::{
-    host_state::HostState,
-    project::Project,
-    record::{Hosts, services_on, used_hosts},
-};
+use super::read::{host_state::HostState, project::Project, record::Hosts};
 
 /// A project as it will run, with the advice on it.
 #[derive(Default)]
@@ -30,12 +26,6 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// Returns each host with its services.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = [String; 2]> {
-        let hosts = used_hosts(&self.hosts).into_iter();
-        hosts.map(|host| [host.clone(), services_on(&self.hosts, host).join(", ")])
-    }
-
     pub(crate) fn problem_count(&self) -> usize {
         self.advice.iter().filter(|advice| advice.severity == Level::Problem).count()
     }

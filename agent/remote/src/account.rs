@@ -9,9 +9,10 @@ use std::{
 use nix::unistd::geteuid;
 use weft_host::accounts::{Database, Login};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) enum Account {
     /// The user of this process.
+    #[default]
     Own,
     /// The user who ran sudo. SSH runs as that user, because their SSH configuration can start
     /// programs, which must not run as root.
@@ -36,10 +37,10 @@ impl Account {
             // Switch to the caller's user ID, which also drops root's supplementary groups.
             command
                 .uid(user.uid)
-                .gid(user.gid)
+                .gid(user.login.gid)
                 .env_clear()
                 .envs(kept.filter_map(|name| Some((name, env::var_os(name)?))))
-                .envs([("HOME", &user.home), ("SHELL", &user.shell)])
+                .envs([("HOME", &user.login.home), ("SHELL", &user.login.shell)])
                 .envs([("USER", &user.name), ("LOGNAME", &user.name)]);
         }
         command
@@ -59,8 +60,8 @@ impl Account {
     /// because `HOME` may differ under sudo.
     pub(super) fn home(&self) -> Option<String> {
         match self {
-            Self::Own => Some(User::find(geteuid().as_raw())?.home),
-            Self::Caller(user) => Some(user.home.clone()),
+            Self::Own => Some(User::find(geteuid().as_raw())?.login.home),
+            Self::Caller(user) => Some(user.login.home.clone()),
         }
     }
 }
@@ -68,16 +69,13 @@ impl Account {
 #[derive(Debug)]
 pub(super) struct User {
     uid: u32,
-    gid: u32,
     name: String,
-    home: String,
-    shell: String,
+    login: Login,
 }
 
 impl User {
     fn find(uid: u32) -> Option<Self> {
         let entry = Database::Users.find(&uid.to_string()).ok()??;
-        let Login { gid, home, shell } = entry.login?;
-        Some(Self { uid, gid, name: entry.name, home, shell })
+        Some(Self { uid, name: entry.name, login: entry.login? })
     }
 }

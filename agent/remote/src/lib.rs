@@ -212,16 +212,12 @@ pub struct Script {
 }
 
 impl Script {
-    /// Waits until `child`, which runs this script, has exited. Returns its standard output.
-    pub fn finish(&self, child: Child) -> anyhow::Result<Vec<u8>> {
+    /// Waits until `child`, which runs this script, has exited. Returns its standard output, of which
+    /// the caller has already read `output`.
+    pub fn finish(&self, child: Child, mut output: Vec<u8>) -> anyhow::Result<Vec<u8>> {
         let ended = child.wait_with_output().context("cannot wait for the shell to exit")?;
-        self.result(ended.status.code(), ended.stdout)
-    }
-
-    /// Like [`finish`](Self::finish), for a caller that has read the standard output itself.
-    pub fn finish_with(&self, mut child: Child, output: Vec<u8>) -> anyhow::Result<Vec<u8>> {
-        let status = child.wait().context("cannot wait for the shell to exit")?;
-        self.result(status.code(), output)
+        output.extend(ended.stdout);
+        self.result(ended.status.code(), output)
     }
 
     fn command(&self, arguments: &[&str]) -> String {

@@ -20,7 +20,7 @@ use weft_terminal::output;
 use super::{Disconnected, account::Account};
 
 /// A program that takes a shell command line as its last argument.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Login {
     pub(super) program: String,
     pub(super) arguments: Vec<String>,
@@ -62,15 +62,7 @@ pub enum Input {
 
 impl Login {
     pub(super) fn new(program: String, arguments: Vec<String>) -> Self {
-        Self {
-            program,
-            arguments,
-            is_local: false,
-            is_under_sudo: false,
-            fallback: None,
-            account: Account::Own,
-            log: Log::default(),
-        }
+        Self { program, arguments, ..Self::default() }
     }
 
     pub(super) fn is_openssh(&self) -> bool {

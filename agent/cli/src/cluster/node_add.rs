@@ -188,7 +188,7 @@ async fn run_script(
 ) -> anyhow::Result<Vec<u8>> {
     let mut child = shell.spawn(&SCRIPT, arguments)?;
     match dialogue.run(&mut child, input).await {
-        Ok(output) => SCRIPT.finish_with(child, output),
+        Ok(output) => SCRIPT.finish(child, output),
         Err(error) => {
             // The script ends by itself, because its input and output are closed.
             let _ = child.wait();

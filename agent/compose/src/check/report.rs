@@ -6,7 +6,10 @@ use serde_json::json;
 use weft_terminal::{escape, output::Output};
 
 use super::plan::Plan;
-use crate::review::{Outcome, replicas};
+use crate::{
+    read::record::host_rows,
+    review::{Outcome, replicas},
+};
 
 /// Prints the hosts, the advice and the next step.
 pub(super) fn print(
@@ -37,7 +40,7 @@ fn print_text(outcome: &Outcome, plan: Option<&Plan>, out: &mut Output<'_>) -> i
     writeln!(out, "{}", headline(outcome))?;
     if !outcome.hosts.is_empty() {
         writeln!(out)?;
-        out.table(["HOST", "SERVICES"], outcome.rows())?;
+        out.table(["HOST", "SERVICES"], host_rows(&outcome.hosts))?;
     }
 
     for advice in &outcome.advice {

@@ -42,7 +42,7 @@ use super::{
 use crate::{
     place::{drift, installation, layout::Layout, placement::Earlier},
     read::{
-        files::Files,
+        files::{Files, NO_FILES},
         host_state::HostState,
         hosts,
         program::{Program, ProjectOptions},
@@ -81,10 +81,7 @@ impl<'a> Installation<'a> {
     /// Fails if the project has no service or container for one of `names`.
     async fn load(agent: &Client, target: &'a Target, names: &[String]) -> anyhow::Result<Self> {
         let mut program = Program::find(target.project_options.clone())?;
-        let files = Files::find(&program)?.context(
-            "cannot find the project's own Compose files; run the command in its directory, or add \
-             --file",
-        )?;
+        let files = Files::find(&program)?.context(NO_FILES)?;
         program.project_options.file.clone_from(&files.originals);
         let project = program.project()?;
 

@@ -17,6 +17,10 @@ use super::{
     record::{HOSTS, Hosts, Record, parse_comment},
 };
 
+/// The error of a command that needs the project's own files.
+pub(crate) const NO_FILES: &str =
+    "cannot find the project's own Compose files; run the command in its directory, or add --file";
+
 const PROFILES: &str = "compose.weft.yaml";
 /// The override's name if weft cannot use a name that Compose loads automatically. The user must
 /// then list it in `COMPOSE_FILE`.
@@ -89,10 +93,7 @@ impl Files {
             "the Compose file cannot come from standard input, because each host needs it"
         );
 
-        let mut files = Self::find(program)?.context(
-            "cannot find the project's own Compose files; run the command in its directory, or add \
-         --file",
-        )?;
+        let mut files = Self::find(program)?.context(NO_FILES)?;
         files.choose(path)?;
         Ok(files)
     }

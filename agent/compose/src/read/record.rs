@@ -65,13 +65,13 @@ impl Record {
     }
 }
 
-/// Returns the services that `hosts` places on `host`.
-pub(crate) fn services_on<'a>(hosts: &'a Hosts, host: &str) -> Vec<&'a str> {
-    hosts
-        .iter()
-        .filter(|(_, names)| names.iter().any(|name| name == host))
-        .map(|(service, _)| service.as_str())
-        .collect()
+/// Returns each host with its services, as the rows of a table.
+pub(crate) fn host_rows(hosts: &Hosts) -> impl Iterator<Item = [String; 2]> {
+    used_hosts(hosts).into_iter().map(move |host| {
+        let placed = hosts.iter().filter(|(_, names)| names.contains(host));
+        let services: Vec<_> = placed.map(|(service, _)| service.as_str()).collect();
+        [host.clone(), services.join(", ")]
+    })
 }
 
 /// Returns the hosts that have at least one service.

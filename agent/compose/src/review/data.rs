@@ -186,13 +186,10 @@ fn writable_configuration(project: &Project, name: &str, is_local: IsLocal<'_>) 
 /// Reports the required dependencies that are disabled under some profile that enables `name`.
 fn required_dependencies(project: &Project, name: &str) -> Option<Advice> {
     let service = &project.services[name];
-    let mut missing = Vec::new();
-    for (other_name, dependency) in &service.depends_on {
-        let Some(other) = project.services.get(other_name) else { continue };
-        if dependency.is_required() && can_be_enabled_without(service, other) {
-            missing.push(other_name);
-        }
-    }
+    let mut missing: Vec<_> = service.required_dependencies().collect();
+    missing.retain(|other| {
+        project.services.get(*other).is_some_and(|other| can_be_enabled_without(service, other))
+    });
     if missing.is_empty() {
         return None;
     }

@@ -199,7 +199,7 @@ impl Lock {
         let mut line = String::new();
         BufReader::new(child.stdout.as_mut().expect("stdout is piped")).read_line(&mut line)?;
         if line.is_empty() {
-            SCRIPT.finish(child)?;
+            SCRIPT.finish(child, Vec::new())?;
             bail!(INCOMPLETE);
         }
         Ok(Self(child))

@@ -182,14 +182,13 @@ impl Plan {
 /// Returns one supply for the hosts of each supplier.
 fn supplies(group: &Group<'_>, suppliers: &Suppliers) -> Vec<Supply> {
     let mut supplies = Vec::new();
-    let mut done = Nodes::new();
     for (host, supplier) in suppliers {
-        if done.contains(host) {
-            continue;
-        }
         let targets: Nodes =
             suppliers.keys().copied().filter(|other| suppliers[other] == *supplier).collect_tree();
-        done.extend(&targets);
+        // The supplier's first host stands for all of them.
+        if targets.first() != Some(host) {
+            continue;
+        }
 
         let mut receivers = targets.clone();
         receivers.retain(|target| group.moves_tag(*target, supplier));

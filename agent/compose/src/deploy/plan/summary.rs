@@ -23,7 +23,7 @@ use self::{sections::Sections, services::Services};
 use super::{data::survey::Surveyed, deployment::Deployment, hazards::Hazard, history, size::size};
 use crate::{
     place::{layout::Layout, placement::Placement},
-    read::record::{Hosts, services_on, used_hosts},
+    read::record::{Hosts, host_rows},
     review::advice::Advice,
     write::networks::will_encrypt,
 };
@@ -41,8 +41,6 @@ pub(crate) struct Summary<'a> {
     /// The warning that precedes the plan.
     #[serde(skip)]
     divergence: Option<String>,
-    #[serde(skip)]
-    rows: Vec<[String; 2]>,
     #[serde(skip)]
     sections: Sections,
     /// The findings that apply to this deployment.
@@ -91,14 +89,10 @@ impl<'a> Summary<'a> {
 
         let advice = deployment.advice.iter().filter(|advice| advice.applies_to(&placement.record));
         let hosts = placement.record.by_name();
-        let rows = used_hosts(&hosts)
-            .into_iter()
-            .map(|host| [host.clone(), services_on(&hosts, host).join(", ")]);
         Ok(Self {
             project: &fleet.workspace.project,
             dry_run: facts.options.is_dry_run,
             divergence,
-            rows: rows.collect(),
             hosts,
             moves,
             effects,
@@ -124,7 +118,7 @@ impl<'a> Summary<'a> {
             return out.flush();
         }
 
-        out.table(["HOST", "SERVICES"], self.rows.clone())?;
+        out.table(["HOST", "SERVICES"], host_rows(&self.hosts))?;
         for (heading, lines) in
             [("CHANGES", changes), ("INTERRUPTIONS", interruptions), ("RISKS", &risks)]
         {

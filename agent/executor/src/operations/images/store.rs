@@ -17,7 +17,7 @@ use super::scratch;
 use crate::{
     operations::{
         Operation,
-        step::{Host, Step},
+        step::{Host, Step, successful},
     },
     protocol::images::{
         DRAFTS, Image, InspectImages, ListImages, RemoveDrafts, TagImage, UntagImage, canonical_tag,
@@ -179,9 +179,7 @@ impl Inspection {
 }
 
 fn run(docker: &mut Command) -> anyhow::Result<String> {
-    let output = output(docker)?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(String::from_utf8_lossy(&output.stdout).into())
+    successful(output(docker)?).map(String::from_utf8_lossy_owned)
 }
 
 fn output(docker: &mut Command) -> anyhow::Result<Output> {

@@ -38,14 +38,11 @@ pub(crate) fn split_data(release: &Release<'_>) -> Vec<Hazard> {
                 remedy += " If it only reads the paths that it mounts, add :ro to them.";
             }
 
-            hazards.push(Hazard {
-                problem: format!(
-                    "{name} will have separate data on each of {}, and its clients reach any of them.",
-                    release.facts.fleet.names(hosts)
-                ),
-                remedy,
-                needs_consent: true,
-            });
+            let problem = format!(
+                "{name} will have separate data on each of {}, and its clients reach any of them.",
+                release.facts.fleet.names(hosts)
+            );
+            hazards.push(Hazard::needing_consent(problem, remedy));
         }
     }
     hazards

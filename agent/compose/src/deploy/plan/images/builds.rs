@@ -5,7 +5,7 @@
 //! even a build from the cache can adopt a new base image.
 
 use weft_executor::protocol::images::Image;
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     BuildReason, Job, Supplier,
@@ -92,9 +92,7 @@ fn for_updated_hosts(group: &Group<'_>, build: &Build, supplier: &Supplier) -> S
         hosts.insert(here);
     }
 
-    let mut suppliers = Suppliers::new();
-    suppliers.extend(hosts.into_iter().map(|host| (host, supplier.clone())));
-    suppliers
+    hosts.into_iter().map(|host| (host, supplier.clone())).collect_tree()
 }
 
 pub(crate) fn new_build(

@@ -117,10 +117,8 @@ impl<'a> Group<'a> {
 
     /// Returns whether the tag on `host` may name another image once it has come from `supplier`.
     pub(crate) fn moves_tag(&self, host: NodeId, supplier: &Supplier) -> bool {
-        match supplier {
-            Supplier::Existing { image, .. } => !self.store(host).has(self.tag, image),
-            Supplier::Build { .. } | Supplier::Pull(_) => true,
-        }
+        let Supplier::Existing { image, .. } = supplier else { return true };
+        self.image_on(host).is_none_or(|tagged| !tagged.is_same(image))
     }
 
     pub(crate) fn was_placed(&self, service: &str, host: NodeId) -> bool {

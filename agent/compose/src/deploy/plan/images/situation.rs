@@ -182,11 +182,6 @@ impl ImageStore {
             self.tags.get(tag).is_some_and(|image| image.fingerprint == built.fingerprint)
         })
     }
-
-    /// Returns whether `tag` already names `image`.
-    pub(crate) fn has(&self, tag: &str, image: &Image) -> bool {
-        self.tags.get(tag).is_some_and(|tagged| tagged.is_same(image))
-    }
 }
 
 impl ImageUser {

@@ -96,7 +96,7 @@ pub(super) fn advise(deployment: &Deployment<'_>, units: &[Unit], staging: &Stag
 
     report_exposed(deployment, units, staging);
 
-    let ended = services_where(units, |unit| is_broken(unit) && unit.status.has_completed);
+    let ended = services_where(units, |unit| is_broken(unit) && unit.status.has_completed_replica);
     for service in ended {
         let down = &deployment.release.facts.options.down_command;
         note(format_args!(

@@ -180,6 +180,7 @@ impl<'r, 'a> Rollout<'r, 'a> {
             unit.status.health = Health::new(State::Stopped, "has not started");
             unit.status.is_healthy = false;
             unit.status.has_completed = false;
+            unit.status.has_completed_replica = false;
         }
         Ok(backends)
     }
@@ -334,6 +335,7 @@ fn status(
         is_running: containers.iter().any(|container| container.is_running()),
         is_healthy: true,
         has_completed: containers.iter().all(|container| container.exit_code() == Some(0)),
+        has_completed_replica: containers.iter().any(|container| container.exit_code() == Some(0)),
         is_standby: backends.is_standby(unit.host, &unit.service),
         ..Status::default()
     };

@@ -98,7 +98,10 @@ pub(crate) struct Status {
     pub(crate) is_protected: bool,
     /// Whether the containers meet Compose's condition `service_healthy`.
     pub(crate) is_healthy: bool,
+    /// Whether all containers have exited with status 0.
     pub(crate) has_completed: bool,
+    /// Whether at least one has.
+    pub(crate) has_completed_replica: bool,
     pub(crate) is_standby: bool,
 }
 

@@ -2,7 +2,7 @@
 
 BENCH = target/release/weft-bench
 
-bench: deps engine-deps web-deps name-deps bench-deps bench-build ## Run the main benchmarks; the table and chart go to target/bench
+bench: deps application-deps name-deps bench-deps bench-build ## Run the main benchmarks; the table and chart go to target/bench
 	$(BENCH) bench
 
 bench-agent: deps bench-build ## Measure an agent's CPU, memory and traffic when idle, in large clusters and after churn; HOSTS=25,100,240 selects sizes

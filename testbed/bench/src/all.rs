@@ -27,14 +27,12 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let own = std::env::current_exe()?;
     let [names, gossip] = ["bench", "scale"].map(|name| own.with_file_name("examples").join(name));
-    let tunnels = "bench-sealed --wire segmenting --rounds 3 --seconds 2 --load tcp1,udp64 \
-                   --only vxlan,sealed,wireguard-go,nebula,boringtun";
     let runs: [(&str, &Path, &str); 10] = [
         ("paths", &own, "bench-paths"),
         ("policies", &own, "bench-policy"),
         ("attach", &own, "bench-converge"),
         ("plain networks", &own, "bench-plain"),
-        ("encrypted networks", &own, tunnels),
+        ("encrypted networks", &own, "bench-apps"),
         ("encrypted round trips", &own, "bench-latency"),
         ("services", &own, "bench-ingress --rounds 5"),
         ("DNS", &names, ""),

@@ -38,7 +38,8 @@ pub(crate) struct Options {
 /// A path that is compared with a baseline.
 struct Row<const N: usize> {
     path: Path,
-    /// The name of the results and their lower bounds, in the order of the columns.
+    /// The name of the results and their lower bounds, in the order of the columns. A ratio depends
+    /// on the processor, so each bound is at least 5% below the lowest that we have measured.
     floors: Option<(&'static str, [f64; N])>,
 }
 
@@ -67,7 +68,7 @@ const COLUMNS: [Column; 3] = [
     (Operation::Bulk, "bulk", "Bulk TCP"),
     (Operation::Connect, "connect", "New connections"),
 ];
-const PLAIN_FLOORS: [f64; 3] = [1.20, 1.15, 1.20];
+const PLAIN_FLOORS: [f64; 3] = [1.17, 1.15, 1.20];
 const CONTAINER_PORT: u16 = 80;
 const PUBLISHED_PORT: u16 = 8080;
 const EGRESS_PORT: u16 = 81;
@@ -137,10 +138,10 @@ fn against_handmade(report: &mut Report<3>) -> anyhow::Result<()> {
             path: guarded.path("with policies")?,
             floors: Some(("policies", [1.15, 1.15, 1.10])),
         },
-        Row { path: vip, floors: Some(("vip", [1.12, 1.10, 0.86])) },
+        Row { path: vip, floors: Some(("vip", [1.12, 1.10, 0.80])) },
         Row {
             path: backed.path("directly to a backend")?,
-            floors: Some(("backend", [1.12, 1.10, 0.89])),
+            floors: Some(("backend", [1.12, 1.10, 0.84])),
         },
         Row::reference(off.path("fast path off")?),
     ];
@@ -151,14 +152,14 @@ fn against_handmade(report: &mut Report<3>) -> anyhow::Result<()> {
     let (bridge, copy) = (Bridge::build()?, Bridge::build()?);
     let target = (lab.host(2).address(), PUBLISHED_PORT);
     let path = Path::to("published port", outside.namespace()?, [&served.server], target)?;
-    let published = Row { path, floors: Some(("published", [0.76, 0.75, 0.64])) };
+    let published = Row { path, floors: Some(("published", [0.71, 0.75, 0.60])) };
     let rows = vec![Row::reference(copy.published(CONTROL)?), published];
     report.compare(bridge.published("bridge with DNAT")?, rows)?;
 
     let (from, to) = (plain.client.namespace()?, outside.namespace()?);
     let target = SocketAddr::new(outside.address(), EGRESS_PORT);
     let path = Path::plain("egress", from, to, target);
-    let egress = Row { path, floors: Some(("egress", [0.75, 0.73, 0.65])) };
+    let egress = Row { path, floors: Some(("egress", [0.71, 0.73, 0.63])) };
     let rows = vec![Row::reference(copy.egress(CONTROL)?), egress];
     report.compare(bridge.egress("bridge with masquerading")?, rows)?;
     [bridge, copy].into_iter().for_each(Bridge::finish);

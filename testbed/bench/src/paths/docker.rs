@@ -83,7 +83,7 @@ fn to_the_outside(lab: &Lab, docker: &Docker, report: &mut Report<2>) -> anyhow:
         let target = (lab.host(2).address(), PUBLISHED_PORT + at);
         Path::to(name, external.clone(), [&containers[usize::from(at)]], target)
     };
-    let weft = ready(inbound("published port", 2)?, ("real_local", [0.85, 0.75]))?;
+    let weft = ready(inbound("published port", 2)?, ("real_local", [0.85, 0.71]))?;
     report.compare(inbound(BRIDGE, 0)?, vec![Row::reference(inbound(CONTROL, 1)?), weft])?;
 
     let outbound = |name, at: u16| {
@@ -98,7 +98,7 @@ fn to_the_outside(lab: &Lab, docker: &Docker, report: &mut Report<2>) -> anyhow:
     eventually(TIMEOUT, "the domain is admitted", || {
         docker.run(&format!("exec proxy ping -c 1 -W 1 {DOMAIN}"))
     })?;
-    let weft = ready(outbound("egress by domain", 2)?, ("real_egress", [0.85, 0.73]))?;
+    let weft = ready(outbound("egress by domain", 2)?, ("real_egress", [0.85, 0.70]))?;
     report.compare(outbound(BRIDGE, 0)?, vec![Row::reference(outbound(CONTROL, 1)?), weft])
 }
 

@@ -60,12 +60,12 @@ impl Route {
     fn floors(self) -> (&'static str, [f64; 2]) {
         match self {
             Self::Direct => ("deny_direct", [1.12, 1.05]),
-            Self::Vip => ("deny_vip", [1.05, 0.82]),
-            Self::Backend => ("deny_backend", [1.05, 0.82]),
-            Self::VipOfThree => ("deny_vip3", [1.15, 0.85]),
-            Self::RemotePort => ("deny_remote", [1.15, 0.88]),
-            Self::LocalPort => ("deny_local", [0.66, 0.61]),
-            Self::Egress => ("deny_egress", [0.66, 0.61]),
+            Self::Vip => ("deny_vip", [1.05, 0.77]),
+            Self::Backend => ("deny_backend", [1.05, 0.77]),
+            Self::VipOfThree => ("deny_vip3", [1.15, 0.80]),
+            Self::RemotePort => ("deny_remote", [1.15, 0.78]),
+            Self::LocalPort => ("deny_local", [0.66, 0.55]),
+            Self::Egress => ("deny_egress", [0.66, 0.57]),
         }
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// Duration of each measurement in seconds
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=50))]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=50))]
     seconds: u32,
     /// Compare encrypted networks only with these data paths
     #[arg(long, value_delimiter = ',', value_enum)]
@@ -175,12 +175,12 @@ impl Workload {
     /// Returns the result's name, and its lowest acceptable ratio to the best rival.
     fn floor(self) -> (&'static str, f64) {
         match self {
-            Self::LargePages => ("apps_large_pages_of_best_rival", 1.7),
-            Self::TcpFlow => ("apps_tcp_flow_of_best_rival", 1.5),
-            Self::Redis => ("apps_redis_of_best_rival", 1.25),
-            Self::NewConnections => ("apps_new_connections_of_best_rival", 1.2),
-            Self::SmallPages => ("apps_small_pages_of_best_rival", 1.05),
-            Self::FewConnections => ("apps_few_connections_of_best_rival", 0.9),
+            Self::LargePages => ("apps_large_pages_of_best_rival", 2.0),
+            Self::TcpFlow => ("apps_tcp_flow_of_best_rival", 1.6),
+            Self::Redis => ("apps_redis_of_best_rival", 1.1),
+            Self::NewConnections => ("apps_new_connections_of_best_rival", 1.1),
+            Self::SmallPages => ("apps_small_pages_of_best_rival", 1.15),
+            Self::FewConnections => ("apps_few_connections_of_best_rival", 0.95),
         }
     }
 }

@@ -61,7 +61,8 @@ fn update_respects_each_host() -> anyhow::Result<()> {
     site.sh(1, "weft compose deploy --place web=h1,h2 --place tool=h2")?;
     site.expect_running(&["web", "tool web"])?;
 
-    site.sh(2, "echo COLOUR=blue >.env")?;
+    // The draft of an interrupted deployment belongs to root.
+    site.sh(2, "echo COLOUR=blue >.env; touch .weft-draft")?;
     site.sh(1, "echo COLOUR=green >.env; echo 2 >conf/a; rm conf/old")?;
     let plan = site.deploy("")?.ok()?;
     assert!(plan.contains("h2 keeps its edited ./.env."), "{plan}");

@@ -39,7 +39,7 @@ pub(crate) struct Options {
 struct Row<const N: usize> {
     path: Path,
     /// The name of the results and their lower bounds, in the order of the columns. A ratio depends
-    /// on the processor, so each bound is at least 5% below the lowest that we have measured.
+    /// on the processor, so a bound needs a margin of about 5% below the lowest measured result.
     floors: Option<(&'static str, [f64; N])>,
 }
 

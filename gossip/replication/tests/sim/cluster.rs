@@ -325,6 +325,11 @@ impl Cluster {
         self.until(within, Self::difference)
     }
 
+    /// Runs until every running node has records from the current incarnation of every other.
+    pub(crate) fn confirm_incarnations(&mut self, within: Duration) {
+        self.until(within, Self::unconfirmed_incarnation);
+    }
+
     /// Runs until `difference` returns `None`, and returns the elapsed time. Panics with the last
     /// difference after `within`.
     pub(crate) fn until(
@@ -338,6 +343,18 @@ impl Cluster {
             self.run(Duration::from_millis(5));
         }
         self.now - start
+    }
+
+    fn unconfirmed_incarnation(&self) -> Option<String> {
+        for &n in self.running.keys() {
+            let view = self.view(n);
+            for &peer in self.running.keys() {
+                if view.members.get(&node(peer)).is_none_or(|member| member.may_predate_restart) {
+                    return Some(format!("node {n} has not confirmed the incarnation of {peer}"));
+                }
+            }
+        }
+        None
     }
 
     fn difference(&self) -> Option<String> {
@@ -368,7 +385,7 @@ impl Cluster {
 }
 
 /// Leaves a member's incarnation out of a comparison, because relayed heartbeats confirm it later
-/// than its records arrive.
+/// than its records arrive. [`Cluster::confirm_incarnations`] waits for that.
 fn with_confirmed_incarnation(member: &Arc<Member>) -> Arc<Member> {
     if !member.may_predate_restart {
         return Arc::clone(member);

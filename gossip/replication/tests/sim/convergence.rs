@@ -63,6 +63,7 @@ fn converges(scenario: Scenario) {
     }
     let took = cluster.converge(Duration::from_secs(30));
     println!("RESULT converged_{size}_nodes_seed_{seed}_ms={}", took.as_millis());
+    cluster.confirm_incarnations(Duration::from_secs(30));
 }
 
 fn step(

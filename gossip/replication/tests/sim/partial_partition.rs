@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use weft_replication::Liveness;
 
-use crate::cluster::{Cluster, endpoint, has_endpoint, liveness};
+use crate::cluster::{Cluster, address, endpoint, has_endpoint, liveness, node};
 
 #[test]
 fn indirectly_connected_nodes_stay_alive() {
@@ -50,5 +50,34 @@ fn joiner_is_seen_without_direct_path() {
         cluster.cut(2, 4);
         cluster.start(4, [(weft_replication::Key::Node, crate::cluster::node_record(4))].into());
         cluster.converge(Duration::from_secs(5));
+    }
+}
+
+#[test]
+fn restart_is_confirmed_without_direct_path() {
+    // The larger cluster exchanges digest hashes, and needs two reports of each heartbeat.
+    for size in [3, 20] {
+        let mut cluster = Cluster::of(size, 1);
+        let mut records = cluster.crash(3);
+        cluster.run(Duration::from_millis(100));
+
+        // Node 3 gets no response, so node 1 learns only that it has restarted.
+        for n in 1..=size {
+            cluster.network.cut(address(n), address(3));
+        }
+        let (key, record) = endpoint(1, 7, 1);
+        records.insert(key, record);
+        cluster.start(3, records);
+        cluster.until(Duration::from_secs(1), |cluster| {
+            let has_noticed = cluster.view(1).members[&node(3)].may_predate_restart;
+            (!has_noticed).then(|| format!("size {size}: node 1 has not noticed the restart"))
+        });
+
+        cluster.network.heal();
+        cluster.cut(1, 3);
+        cluster.network.set_loss(0.05);
+
+        cluster.converge(Duration::from_secs(30));
+        cluster.confirm_incarnations(Duration::from_secs(30));
     }
 }

@@ -64,6 +64,8 @@ pub(crate) struct Rollout<'r, 'a> {
     units: Vec<Unit>,
     /// The unit that is being drained, by its index.
     draining: Option<(usize, Drain)>,
+    /// The names of the hosts that a drain could not ask.
+    unasked: BTreeSet<String>,
     /// The drained unit that was replaced last. Its drain is undone once it works.
     replaced: Option<usize>,
     /// The units whose mounted directories have changed, each with the Unix time on its host of the
@@ -88,6 +90,7 @@ impl<'r, 'a> Rollout<'r, 'a> {
             settings,
             units,
             draining: None,
+            unasked: BTreeSet::new(),
             replaced: None,
             refreshed: BTreeMap::new(),
             proved: BTreeMap::new(),
@@ -103,6 +106,7 @@ impl<'r, 'a> Rollout<'r, 'a> {
 
         let _shield = Shield::new();
         drain::undo_all(self.settings.agent, self.session).await;
+        drain::note_unasked(&self.unasked);
         result?;
 
         // These containers have proved to work, so a later failure is not the release's.
@@ -213,7 +217,7 @@ impl<'r, 'a> Rollout<'r, 'a> {
         }
 
         if let Some((_, drain)) = &self.draining
-            && !drain.is_finished(agent).await
+            && !drain.is_finished(agent, &mut self.unasked).await
         {
             time::sleep(POLL_INTERVAL).await;
             return Ok(());

@@ -8,11 +8,12 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{self, Instant};
 use weft_model::{Chain, EndpointId, NodeId};
 use weft_shell::command;
+use weft_terminal::output::join_with_and;
 
 use crate::deploy::{
     agent::Agent,
     apply::session::{LiveHost, Session},
-    progress::warn,
+    progress::{note, warn},
 };
 
 /// Even an idle drain lasts this long, because clients keep DNS answers for 5 s.
@@ -54,18 +55,37 @@ impl Drain {
         Ok(Self { host: host.id, endpoints: drained, began: Instant::now() })
     }
 
-    pub(crate) async fn is_finished(&self, agent: &dyn Agent) -> bool {
+    /// Once the drain has finished, adds the hosts that it could not ask to `unasked`.
+    pub(crate) async fn is_finished(
+        &self,
+        agent: &dyn Agent,
+        unasked: &mut BTreeSet<String>,
+    ) -> bool {
         let elapsed = self.began.elapsed();
-        if self.endpoints.is_empty() || elapsed >= MAX_DURATION {
+        if self.endpoints.is_empty() {
             return true;
         }
         if elapsed < MIN_DURATION {
             return false;
         }
 
-        let Ok(drains) = agent.drains(self.host).await else { return false };
-        let mut own = drains.iter().filter(|drain| self.endpoints.contains(&drain.id));
-        own.all(|drain| drain.waits_for.is_empty() && drain.connections == 0)
+        let is_overdue = elapsed >= MAX_DURATION;
+        let Ok(mut drains) = agent.drains(self.host).await else { return is_overdue };
+        drains.retain(|drain| self.endpoints.contains(&drain.id));
+        let is_finished = is_overdue
+            || drains.iter().all(|drain| drain.waits_for.is_empty() && drain.connections == 0);
+        if is_finished {
+            let hosts = drains.into_iter().flat_map(|drain| drain.unasked);
+            unasked.extend(hosts.map(|host| host.node));
+        }
+        is_finished
+    }
+}
+
+pub(crate) fn note_unasked(hosts: &BTreeSet<String>) {
+    if !hosts.is_empty() {
+        let hosts = join_with_and(hosts);
+        note(format_args!("could not ask {hosts} to stop new connections to the drained replicas"));
     }
 }
 
@@ -104,3 +124,6 @@ async fn await_undo(agent: &dyn Agent, undone: &BTreeSet<EndpointId>) {
         time::sleep(UNDO_POLL_INTERVAL).await;
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,6 @@
 //! Upgrades three hosts one at a time and rolls them back, under traffic.
 
+mod drain;
 mod encryption;
 mod findings;
 mod idle_cluster;

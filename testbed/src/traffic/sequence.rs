@@ -3,7 +3,7 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -18,6 +18,9 @@ use crate::{
 };
 
 /// A background stream of numbered UDP datagrams, sent at a fixed interval.
+///
+/// The sender pauses while it is far ahead of the receiver. A busy machine thus overflows no queue,
+/// and every lost datagram is a fault.
 #[derive(Debug)]
 pub struct Sequence {
     stop: Arc<AtomicBool>,
@@ -75,18 +78,22 @@ impl Sequence {
         let stop = Arc::new(AtomicBool::new(false));
         let all: Arc<OnceLock<u64>> = Arc::default();
         let (sending, total) = (Arc::clone(&stop), Arc::clone(&all));
+        let highest = Arc::new(AtomicU64::new(0));
+        let received = Arc::clone(&highest);
         let sender = thread::spawn(move || {
             let (mut ticker, mut sent) = (Ticker::new(every), 0_u64);
             let mut payload = vec![0; payload_bytes.max(8)];
             while !sending.load(Ordering::Relaxed) {
-                payload[..8].copy_from_slice(&sent.to_be_bytes());
-                sender.send(&payload).context("cannot send a datagram")?;
-                sent += 1;
+                if sent - received.load(Ordering::Relaxed) < WINDOW {
+                    payload[..8].copy_from_slice(&sent.to_be_bytes());
+                    sender.send(&payload).context("cannot send a datagram")?;
+                    sent += 1;
+                }
                 ticker.wait();
             }
             Ok(sent)
         });
-        let receiver = thread::spawn(move || receive(&receiver, &total));
+        let receiver = thread::spawn(move || receive(&receiver, &total, &highest));
         Ok(Self { stop, all, sender, receiver })
     }
 
@@ -107,8 +114,13 @@ impl Sequence {
 
 /// Counts datagrams until the sender has stopped and all have arrived, or the missing ones have
 /// timed out. It returns only after a read timeout, so that trailing duplicates are counted.
-fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
-    let (mut arrived, mut seen, mut highest) = (Arrived::default(), Vec::new(), None);
+/// It keeps the highest number that has arrived in `highest`.
+fn receive(
+    socket: &UdpSocket,
+    all: &OnceLock<u64>,
+    highest: &AtomicU64,
+) -> anyhow::Result<Arrived> {
+    let (mut arrived, mut seen) = (Arrived::default(), Vec::new());
     let (mut last, mut buffer) = (Instant::now(), [0; 65536]);
     loop {
         let length = match socket.recv(&mut buffer) {
@@ -124,7 +136,10 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
         };
         let number =
             buffer[..length].first_chunk().copied().context("received a truncated datagram")?;
-        let number = usize::try_from(u64::from_be_bytes(number))?;
+        let number = u64::from_be_bytes(number);
+        arrived.late += u64::from(number < highest.fetch_max(number, Ordering::Relaxed));
+
+        let number = usize::try_from(number)?;
         if seen.len() <= number {
             seen.resize(number + 1, false);
         }
@@ -133,12 +148,13 @@ fn receive(socket: &UdpSocket, all: &OnceLock<u64>) -> anyhow::Result<Arrived> {
         } else {
             arrived.datagrams += 1
         }
-        arrived.late += u64::from(highest.is_some_and(|highest| number < highest));
-        highest = highest.max(Some(number));
         arrived.longest_gap = arrived.longest_gap.max(last.elapsed());
         last = Instant::now();
     }
 }
+
+/// The most datagrams in flight. The windows of 16 streams fill half of a TAP's queue.
+const WINDOW: u64 = 64;
 
 /// The time after the last received datagram at which missing datagrams count as lost.
 const LOSS_TIMEOUT: Duration = crate::wait::REPLY_TIMEOUT;

@@ -7,7 +7,10 @@ use weft_testbed::{Host, Lab, Load, Pair, PingStream, Place, eventually, pace};
 
 #[test]
 fn overload_is_dropped_early_and_counted() -> anyhow::Result<()> {
-    let lab = Lab::cluster(2)?;
+    let lab = Lab::builder().hosts(2).build()?;
+    // Each queue has its own limit, and their default number depends on the machine.
+    lab.host(1).configure("sealed_queues = 2\n")?;
+    lab.form_cluster()?;
     lab.create_network("secret --encrypted")?;
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     pair.reach_each_other()?;

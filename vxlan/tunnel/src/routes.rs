@@ -46,8 +46,8 @@ impl Route {
 pub(crate) enum NextHop {
     /// Directly to the peer. Queue N uses hop N modulo the number of hops, which is never zero.
     Direct(Arc<[Hop]>),
-    /// To the control thread, which forwards the packets through a relay.
-    Relay,
+    /// To the control thread, which forwards the packets through a relay, from `socket`.
+    Relay { socket: usize },
 }
 
 /// A local socket and a destination address.

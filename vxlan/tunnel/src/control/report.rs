@@ -44,7 +44,10 @@ fn route(
         root: Arc::clone(root),
         suite,
         next_hop: match path_route.relay {
-            Some(_) => NextHop::Relay,
+            Some(relay) => {
+                let first = path_table.route(relay).and_then(|route| route.paths.first());
+                NextHop::Relay { socket: first.map_or(0, |path| usize::from(path.socket)) }
+            }
             None => NextHop::Direct(hops(path_route)),
         },
         inner_mtu: usize::from(safe_packet).saturating_sub(ENCAP_OVERHEAD),

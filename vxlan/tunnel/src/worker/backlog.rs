@@ -18,6 +18,8 @@ use std::{
 pub(super) struct Backlog {
     /// An upper bound on the bytes that wait for the link.
     waiting: usize,
+    /// The current limit outside a burst. It is above [`LIMIT`] while a burst drains.
+    limit: usize,
     /// The unsent bytes that do not wait for the link, such as probes that wait for a dead peer's
     /// MAC address.
     stuck: usize,
@@ -32,6 +34,7 @@ impl Backlog {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             waiting: 0,
+            limit: LIMIT,
             stuck: 0,
             lowest_while_refusing: None,
             last_short: now,
@@ -60,11 +63,12 @@ impl Backlog {
         }
 
         // A burst that drains by itself delays nothing for long, and TCP's slow start needs it.
-        let limit = if now - self.last_short < BURST_TIME { BURST_LIMIT } else { LIMIT };
+        let limit = if now - self.last_short < BURST_TIME { BURST_LIMIT } else { self.limit };
         let with_frame = self.waiting + charge(len);
         let is_admitted = with_frame <= limit;
         if is_admitted {
             self.waiting = with_frame;
+            self.limit = self.limit.max(with_frame);
             self.lowest_while_refusing = None;
             self.last_progress = now;
         } else if self.lowest_while_refusing.is_none() {
@@ -82,7 +86,13 @@ impl Backlog {
 
         let had_time_to_drain = now - self.last_progress >= DRAIN_TIME;
         self.stuck = if had_time_to_drain { unsent } else { self.stuck.min(unsent) };
-        self.waiting = unsent - self.stuck;
+        let waiting = unsent - self.stuck;
+
+        // The limit sinks a little more slowly than a burst drains, which leaves room for quiet flows.
+        let drained = self.waiting.saturating_sub(waiting);
+        let sunk = self.limit.saturating_sub(drained - drained / QUIET_SHARE);
+        self.limit = if waiting < LIMIT { LIMIT } else { sunk.max(LIMIT) };
+        self.waiting = waiting;
     }
 }
 
@@ -103,6 +113,9 @@ const BURST_LIMIT: usize = 4 << 20;
 
 /// The duration of the longest burst, which is about the round trip of a long path.
 const BURST_TIME: Duration = Duration::from_millis(100);
+
+/// While a burst drains, new frames may take one in this many of the link's bytes.
+const QUIET_SHARE: usize = 16;
 
 /// The time without progress after which the remaining bytes count as stuck.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
@@ -169,6 +182,29 @@ mod tests {
             assert!((1..LIMIT).contains(&uplink.queued), "{}", uplink.queued);
             assert!(uplink.send(1400), "a quiet flow must not lose frames");
         }
+    }
+
+    #[test]
+    fn quiet_flow_loses_nothing_while_a_burst_drains() {
+        let mut uplink = Uplink::new(40);
+        while uplink.send(LARGE) {}
+        uplink.upload(100);
+
+        for _ in 0..50 {
+            uplink.upload(20);
+            assert!(uplink.send(100), "refused behind {} bytes", uplink.queued);
+        }
+        assert!(uplink.queued < LIMIT, "{}", uplink.queued);
+    }
+
+    #[test]
+    fn flood_of_small_frames_does_not_keep_a_burst_queued() {
+        let mut uplink = Uplink::new(100);
+        for _ in 0..1000 {
+            while uplink.send(1400) {}
+            uplink.tick();
+        }
+        assert!((1..LIMIT).contains(&uplink.queued), "{}", uplink.queued);
     }
 
     #[test]

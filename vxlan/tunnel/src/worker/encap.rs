@@ -206,8 +206,10 @@ impl Encap {
     /// Refuses a frame of `len` bytes if too much of the tunnel's traffic waits for the uplink.
     #[inline]
     fn admit(&mut self, route: &Route, len: usize) -> Result<(), DropReason> {
-        let NextHop::Direct(hops) = &route.next_hop else { return Ok(()) };
-        let socket = hops[self.queue % hops.len()].socket;
+        let socket = match &route.next_hop {
+            NextHop::Direct(hops) => hops[self.queue % hops.len()].socket,
+            NextHop::Relay { socket } => *socket,
+        };
         let unsent = || {
             self.shared.syscalls.sealing[self.queue].add(1);
             self.shared.sockets[socket].unsent_bytes()
@@ -300,7 +302,7 @@ impl Packets<'_> {
 
         match &route.next_hop {
             NextHop::Direct(hops) => self.outbox.push(len, &hops[self.queue % hops.len()]),
-            NextHop::Relay => {
+            NextHop::Relay { .. } => {
                 if !self.shared.relay(node, packet) {
                     return Err(DropReason::Queue);
                 }

@@ -42,9 +42,9 @@ impl Priority {
 
     /// Starts a new sampling interval. Returns the new nice value if it must change.
     fn decide(&mut self, now: Instant) -> Option<i32> {
-        // The packet count can stand in for the rate. An interval lasts much longer than
-        // `SAMPLE_INTERVAL` only if the worker was idle during it.
-        let raised = self.packets < LOAD_THRESHOLD;
+        // An interval lasts longer than `SAMPLE_INTERVAL` if the worker was idle during it.
+        let rate = self.packets as f64 / (now - self.since).as_secs_f64();
+        let raised = rate < LOAD_THRESHOLD;
         let changed = raised != self.raised;
         *self = Self { since: now, packets: 0, raised };
         changed.then_some(if raised { RAISED } else { NORMAL })
@@ -61,11 +61,11 @@ fn set(nice: i32) {
 const RAISED: i32 = -10;
 const NORMAL: i32 = 0;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-/// The number of packets per sampling interval that counts as load: 2,000 per second.
+/// The number of packets per second that counts as load.
 ///
 /// A raised worker slows a loaded application down so much that its traffic would never reach a
 /// threshold that is ten times as high.
-const LOAD_THRESHOLD: usize = 20;
+const LOAD_THRESHOLD: f64 = 2000.0;
 
 #[cfg(test)]
 mod tests {
@@ -74,13 +74,13 @@ mod tests {
     #[test]
     fn priority_is_raised_only_at_low_rates() {
         let mut priority = Priority { since: Instant::now(), packets: 0, raised: true };
-        let mut after = |packets| {
+        let mut after = |packets, milliseconds| {
             priority.packets += packets;
-            priority.decide(Instant::now())
+            priority.decide(priority.since + Duration::from_millis(milliseconds))
         };
-        assert_eq!(after(LOAD_THRESHOLD - 1), None);
-        assert_eq!(after(LOAD_THRESHOLD), Some(NORMAL));
-        assert_eq!(after(LOAD_THRESHOLD), None);
-        assert_eq!(after(1), Some(RAISED));
+        assert_eq!(after(19, 10), None);
+        assert_eq!(after(21, 10), Some(NORMAL));
+        assert_eq!(after(21, 10), None);
+        assert_eq!(after(50, 1000), Some(RAISED), "one large response after a pause is no load");
     }
 }

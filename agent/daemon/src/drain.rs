@@ -359,8 +359,8 @@ impl MissingAcks {
     }
 }
 
-/// Returns whether `node` has acknowledged the drain of `endpoint`. An ack from an earlier run counts
-/// only while no agent runs there, because its kernel then does not change.
+/// Returns whether `node` has acknowledged the drain of `endpoint`. An ack that may be from an earlier
+/// run counts only while no agent runs there, because its kernel then does not change.
 fn has_acknowledged(
     cluster: &Cluster,
     node: NodeId,
@@ -368,7 +368,7 @@ fn has_acknowledged(
     endpoint: EndpointId,
 ) -> bool {
     let Some(member) = cluster.member(node) else { return false };
-    let is_superseded = member.may_predate_restart && cluster.agent(node).is_running();
+    let is_superseded = !member.has_current_records() && cluster.agent(node).is_running();
     !is_superseded && member.drained.get(&network).is_some_and(|acks| acks.contains(&endpoint))
 }
 
@@ -518,6 +518,8 @@ mod tests {
         assert_eq!(waits_in(&restarted), BTreeSet::from([node_id(1), node_id(3)]));
         let rebooted = acked(start(), 2).change(2, |member| member.may_predate_restart = true);
         assert_eq!(waits(rebooted), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
+        let incomplete = acked(start(), 2).change(2, |member| member.is_missing_writes = true);
+        assert_eq!(waits(incomplete), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
         let published = acked(start(), 2).change(2, |member| publish(member, &app));
         assert_eq!(waits(published), BTreeSet::from([node_id(1), node_id(3), node_id(4)]));
         assert!(waits([1, 2, 3].into_iter().fold(start(), acked)).is_empty());

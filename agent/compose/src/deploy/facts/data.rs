@@ -15,6 +15,7 @@ use crate::read::record::Nodes;
 pub(crate) struct DataFacts {
     /// The files that Git tracks in the writable paths without a declaration.
     pub(crate) tracked: Paths,
+    pub(crate) lacks_git: bool,
     #[serde(with = "super::by_item")]
     pub(crate) paths: BTreeMap<Item, DataPath>,
     /// The Unix time in nanoseconds of each file by which the operator has chosen a copy, by name.

@@ -50,6 +50,7 @@ impl Locator<'_> {
     ) -> anyhow::Result<DataFacts> {
         let mut facts = DataFacts {
             answers: read_answers(&fleet.workspace.directory)?,
+            lacks_git: self.git.is_none(),
             ..DataFacts::default()
         };
         if let Some(git) = self.git {

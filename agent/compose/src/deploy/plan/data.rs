@@ -54,7 +54,7 @@ impl DataPlan {
     pub(crate) fn new(facts: &Facts, placement: &Placement<'_>) -> anyhow::Result<Self> {
         let fleet = &facts.fleet;
         let classes = Classes::new(placement.layout, &fleet.workspace)?;
-        undeclared::refuse(placement, fleet, &classes, &facts.data.tracked)?;
+        undeclared::refuse(facts, placement, &classes)?;
 
         let mut items = survey::survey(placement, fleet, &facts.data)?;
         for surveyed in &items {

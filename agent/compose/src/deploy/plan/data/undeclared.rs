@@ -14,32 +14,31 @@ use weft_host::container::labels::is_replicated;
 
 use super::classes::Classes;
 use crate::{
-    deploy::facts::{fleet::Fleet, records::Item, views::mounted_path},
+    deploy::facts::{Facts, data::DataFacts, fleet::Fleet, records::Item, views::mounted_path},
     place::placement::Placement,
     read::{declarations, own_file::file_name, project::Service},
 };
 
-/// `tracked` has the files that Git tracks in the undeclared paths.
 pub(super) fn refuse(
+    facts: &Facts,
     placement: &Placement<'_>,
-    fleet: &Fleet,
     classes: &Classes,
-    tracked: &Paths,
 ) -> anyhow::Result<()> {
+    let fleet = &facts.fleet;
     let mut files = classes.files.clone();
     let mut data = classes.declared_data.clone();
     let mut unclear = Paths::default();
     let mut doubtful = Paths::default();
 
     for path in &classes.writable_inputs {
-        if (Candidate { placement, fleet, tracked, path }).takes_service_along() {
+        if (Candidate { placement, fleet, data: &facts.data, path }).takes_service_along() {
             unclear.insert(path);
             files.insert(path);
         }
     }
     // A directory precedes the paths in it.
     for path in &classes.undeclared {
-        let candidate = Candidate { placement, fleet, tracked, path };
+        let candidate = Candidate { placement, fleet, data: &facts.data, path };
         if !data.covers(path) && candidate.needs_declaration() {
             unclear.insert(path);
             if candidate.has_input() || (candidate.has_source() && !candidate.has_left()) {
@@ -77,7 +76,7 @@ pub(super) fn refuse(
 struct Candidate<'a> {
     placement: &'a Placement<'a>,
     fleet: &'a Fleet,
-    tracked: &'a Paths,
+    data: &'a DataFacts,
     path: &'a Path,
 }
 
@@ -107,17 +106,13 @@ impl Candidate<'_> {
         let is_read_elsewhere = self.has_input() && fleet.others().next().is_some();
         is_read_elsewhere
             || self.takes_service_along()
-            || (is_used_elsewhere && (self.tracked.has_within(path) || self.was_sent()))
+            || (is_used_elsewhere && (self.data.tracked.has_within(path) || self.was_sent()))
     }
 
     /// Returns whether the path is a single file, and a service that mounts it moves without being named.
     fn takes_service_along(&self) -> bool {
-        let Self { placement, fleet, path, .. } = *self;
-        let mut files = placement.layout.state.files.iter();
-        let is_file =
-            files.any(|file| fleet.workspace.inside(Path::new(file)).as_deref() == Some(path));
-
-        is_file
+        let Self { placement, path, .. } = *self;
+        self.is_file()
             && placement.layout.project.services().any(|(name, service)| {
                 let follows =
                     !placement.requests.contains_key(name) && !placement.lost(name).is_empty();
@@ -133,13 +128,14 @@ impl Candidate<'_> {
     }
 
     /// Returns whether the path has the operator's files. A hidden file such as `.gitkeep` often only
-    /// holds the place of a database's directory, so it does not count.
+    /// holds the place of a database's directory, so it does not count. Without Git, a single file does.
     fn has_source(&self) -> bool {
         let is_source = |file: &Path| {
             file.starts_with(self.path) && (file == self.path || !file_name(file).starts_with('.'))
         };
         let mut received = self.fleet.others().flat_map(|host| &host.files.versions);
-        self.tracked.iter().any(|file| is_source(file))
+        (self.data.lacks_git && self.is_file())
+            || self.data.tracked.iter().any(|file| is_source(file))
             || received.any(|(file, versions)| {
                 is_source(file) && !versions.iter().any(|version| Content::Directory.is_in(version))
             })
@@ -162,6 +158,12 @@ impl Candidate<'_> {
         self.fleet
             .others()
             .any(|host| host.files.versions.contains_key(self.path) && !host.has_current(&item))
+    }
+
+    fn is_file(&self) -> bool {
+        let Self { placement, fleet, path, .. } = *self;
+        let mut files = placement.layout.state.files.iter();
+        files.any(|file| fleet.workspace.inside(Path::new(file)).as_deref() == Some(path))
     }
 
     fn has_input(&self) -> bool {

@@ -69,6 +69,22 @@ fn path_that_was_sent_as_files_does_not_turn_into_data() {
 }
 
 #[test]
+fn single_file_is_listed_under_files_without_git() {
+    let settings = "/var/lib/shop/settings.php";
+    let shared = || {
+        Recording::unchanged()
+            .service("web", json!({"volumes": [bind(settings, "/settings.php")]}))
+            .edit("/source/state/files", json!([settings]))
+            .place("web=h1,h2")
+    };
+
+    shared().refuses("never gets your edits.\n    - ./settings.php");
+    shared()
+        .edit("/data", json!({"lacks_git": true}))
+        .refuses("without what Git ignores.\n    - ./settings.php");
+}
+
+#[test]
 fn shared_file_takes_no_unnamed_service_along() {
     let mounts = json!({"volumes": {"+": bind("/var/lib/shop/start.sh", "/start.sh")}});
     Recording::moved()

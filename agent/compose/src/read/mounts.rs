@@ -100,8 +100,7 @@ pub(crate) fn is_on_one_host(project: &Project, mount: &Mount, is_local: IsLocal
 
 /// Returns whether a volume stores its data on this host, rather than on a server or in a plugin.
 fn is_local_volume(volume: &Volume, is_local: IsLocal<'_>) -> bool {
-    let driver = volume.driver.as_deref().unwrap_or("local");
-    if driver != "local" || is_shared_file_system(volume.option("type")) {
+    if volume.has_plugin() || is_shared_file_system(volume.option("type")) {
         return false;
     }
     volume.bound_path().is_none_or(|path| is_local(Path::new(path)))

@@ -533,6 +533,10 @@ impl Volume {
         self.driver_opts.get(key).map_or("", String::as_str)
     }
 
+    pub(crate) fn has_plugin(&self) -> bool {
+        self.driver.as_deref().is_some_and(|driver| driver != "local")
+    }
+
     pub(crate) fn device(&self) -> Option<&String> {
         self.driver_opts.get("device")
     }

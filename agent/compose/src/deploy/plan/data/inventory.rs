@@ -187,7 +187,10 @@ fn item_of(
     let is_local_path = |_: &Path| true;
     let project = placement.layout.project;
     let is_anonymous = mount.source.is_empty();
-    if is_anonymous || !is_storage(mount) || !is_on_one_host(project, mount, &is_local_path) {
+    // A plugin may store its volume on one host, so check that the new hosts have it.
+    let has_plugin = project.volume_of(mount).is_some_and(|volume| volume.has_plugin());
+    let may_be_local = has_plugin || is_on_one_host(project, mount, &is_local_path);
+    if is_anonymous || !is_storage(mount) || !may_be_local {
         return Ok(None);
     }
 
@@ -195,7 +198,7 @@ fn item_of(
     let Some(path) = mounted_path(project, mount) else {
         let Some(volume) = project.volume_of(mount) else { return Ok(None) };
         let is_copyable = is_copyable(placement, fleet, service, &volume.name)?;
-        return Ok(is_copyable.then(|| Item::Volume(volume.name.clone())));
+        return Ok((is_copyable && !has_plugin).then(|| Item::Volume(volume.name.clone())));
     };
 
     // A mount of the whole project directory mixes data with the project's files, so it cannot be

@@ -49,6 +49,17 @@ fn move_of_a_device() {
 }
 
 #[test]
+fn move_of_a_plugins_volume_that_the_new_host_lacks() {
+    Recording::moved()
+        .project(json!({"volumes": {"data": {"driver": "lvm"}}}))
+        .edit("/fleet/hosts/@h1/volumes/shop_data/driver", json!("lvm"))
+        .refuses(
+            "cannot move db, because its volume shop_data is on a device or a server; create a \
+             network volume with the same options on the new hosts, or mount a path instead",
+        );
+}
+
+#[test]
 fn read_only_mount_of_departed_data() {
     Recording::unchanged()
         .service("db", json!({"volumes": {"1": {"read_only": true}}}))

@@ -6,7 +6,7 @@ mod domain;
 mod ports;
 mod selector;
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,8 @@ pub struct Policy {
     pub action: PolicyAction,
     /// Whether a deny policy only records the connections that it would deny.
     pub audit: bool,
-    pub from: Selector,
+    /// Both selectors are shared, because each change to a member copies all of its policies.
+    pub from: Arc<Selector>,
     pub target: PolicyTarget,
     pub ports: PolicyPorts,
     /// Whether this is a deny policy with a part that this release cannot read. To fail closed, the
@@ -68,7 +69,7 @@ impl Policy {
         Self {
             action,
             audit: false,
-            from,
+            from: Arc::new(from),
             target: target.into(),
             ports: PolicyPorts::All,
             is_widened: false,
@@ -128,7 +129,7 @@ impl Policy {
 
     /// Iterates over the `--from` and `--to` selectors.
     pub fn selectors(&self) -> impl Iterator<Item = &Selector> {
-        [&self.from].into_iter().chain(self.to())
+        [&*self.from].into_iter().chain(self.to())
     }
 
     pub fn egress(&self) -> &[Egress] {

@@ -377,7 +377,7 @@ async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, policies
 /// Learning does not lift such a policy.
 fn outlasts_learning(policy: &weft_model::Policy) -> bool {
     let mut for_all_sources = policy.clone();
-    for_all_sources.from = Selector::default();
+    for_all_sources.from = Selector::default().into();
     policy.is_egress() && !policy.is_default_deny() && for_all_sources.is_default_deny()
 }
 

@@ -197,8 +197,7 @@ fn check_project_is_kept(
     {
         let earlier: Vec<_> = allows
             .clone()
-            .flat_map(|own| [Some(&own.policy.from), own.policy.to()])
-            .flatten()
+            .flat_map(|own| own.policy.selectors())
             .filter(|form| *form != given && is_selector_form(form, given))
             .collect();
 

@@ -338,7 +338,7 @@ impl Controller {
     fn take_stale_records(&mut self) -> Stale<RecordGroup> {
         let mut stale = mem::take(&mut self.store.changes.records);
         for network in self.spaces.take_changed() {
-            stale.insert(RecordGroup::Tables(network));
+            stale.insert(RecordGroup::Allocation(network));
         }
 
         // An endpoint's bucket is stale if the endpoint has entered or left the set of hidden

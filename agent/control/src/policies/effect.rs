@@ -120,7 +120,7 @@ impl<'a> Judge<'a> {
             return Ok(());
         }
 
-        for (field, selector) in [("from", Some(&policy.from)), ("to", policy.to())] {
+        for (field, selector) in [("from", Some(&*policy.from)), ("to", policy.to())] {
             if let Some(selector) = selector
                 && matches_nothing(self.cluster, self.network, selector)
             {

@@ -14,7 +14,7 @@ mod table;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::IpAddr,
     sync::LazyLock,
 };
@@ -431,7 +431,7 @@ type Names<'a> = BTreeSet<&'a Label>;
 
 /// Policies, grouped by the selector of one end. Many policies share a selector, which is then
 /// tested only once for each endpoint.
-type BySelector<'a> = BTreeMap<&'a Selector, Vec<(&'a Label, &'a Policy)>>;
+type BySelector<'a> = HashMap<&'a Selector, Vec<(&'a Label, &'a Policy)>>;
 
 /// A network's policies, with the cluster state that their selectors refer to.
 struct Policies<'a> {
@@ -508,13 +508,12 @@ impl<'a> Policies<'a> {
 
     /// Returns the policies in `index` that apply to `endpoint`.
     fn selecting(&self, index: &BySelector<'a>, endpoint: Option<&Endpoint>) -> Names<'a> {
+        let tested =
+            index.iter().map(|(selector, policies)| (self.test(selector, endpoint), policies));
         let mut names = Vec::new();
-        for (selector, policies) in index {
-            let matches = self.test(selector, endpoint);
-            if matches.is_possible() {
-                let applying = policies.iter().filter(|(_, policy)| applies(policy, matches));
-                names.extend(applying.map(|(name, _)| *name));
-            }
+        for (matches, policies) in tested.filter(|(matches, _)| matches.is_possible()) {
+            let applying = policies.iter().filter(|(_, policy)| applies(policy, matches));
+            names.extend(applying.map(|(name, _)| *name));
         }
         // The policies of each selector are in order, so sorting is faster than inserting each.
         names.into_iter().collect()

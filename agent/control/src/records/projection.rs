@@ -36,8 +36,10 @@ pub struct OwnRecords {
 pub(crate) enum RecordGroup {
     /// All records of a network.
     Network(NetworkId),
-    /// The records of a network that do not describe endpoints.
+    /// The definition of a network, and its services, policies and drain acks.
     Tables(NetworkId),
+    /// The loans, holds and wants of a network's addresses.
+    Allocation(NetworkId),
     /// The endpoints, conditions and listings in one bucket.
     Bucket(NetworkId, Bucket),
 }
@@ -50,11 +52,9 @@ impl Stale<RecordGroup> {
             Key::Endpoints(_, bucket) | Key::Conditions(_, bucket) | Key::Listings(_, bucket) => {
                 RecordGroup::Bucket(network, bucket)
             }
+            Key::Loan(_) | Key::Hold(_) | Key::Want(_) => RecordGroup::Allocation(network),
             Key::Node
             | Key::Network(_)
-            | Key::Loan(_)
-            | Key::Hold(_)
-            | Key::Want(_)
             | Key::Services(..)
             | Key::Drained(_)
             | Key::Policies(_)
@@ -133,7 +133,7 @@ fn network_records<'a>(
         records.insert(Key::Network(*network), Record::Network(record));
     }
 
-    for (network, tables) in ipam_records.filter(|(id, _)| stale.has_tables(*id)) {
+    for (network, tables) in ipam_records.filter(|(id, _)| stale.has_key(Key::Loan(*id))) {
         // A block owner publishes even an empty table, to state that nothing is delegated. Other
         // nodes omit an empty table.
         let defined = state.networks.by_id.get(&network);

@@ -89,7 +89,7 @@ impl PolicyFields {
         let destinations = self.egress();
         match self.learn_until {
             Some(until) => PolicyTarget::Learning { until },
-            None if destinations.is_empty() => PolicyTarget::Containers(self.to.clone()),
+            None if destinations.is_empty() => PolicyTarget::from(self.to.clone()),
             None => PolicyTarget::Outside(destinations),
         }
     }

@@ -329,7 +329,7 @@ impl Writer<'_> {
             if self.is_member(&policy.from) && !self.is_to_member(policy) {
                 for from in self.selectors(&self.group.members) {
                     let mut copy = policy.clone();
-                    copy.from = from;
+                    copy.from = from.into();
                     policies.push(copy);
                 }
             }

@@ -18,7 +18,7 @@ use crate::{Identity, Label, Labels, Match, parse, project::COMPOSE_PROJECT};
 /// Selects the endpoints that match all of the given conditions. An empty selector matches every
 /// endpoint.
 #[derive(
-    Clone, Debug, Default, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
+    Clone, Debug, Default, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
 pub struct Selector {
     /// Matches an endpoint's name or the name of its service.

@@ -1,5 +1,7 @@
 //! The destinations of a policy.
 
+use std::sync::Arc;
+
 use super::{Domain, Resolvable, Selector};
 use crate::Cidr;
 
@@ -7,7 +9,7 @@ use crate::Cidr;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum PolicyTarget {
     /// Endpoints of the same network.
-    Containers(Selector),
+    Containers(Arc<Selector>),
     /// Destinations outside the network. This release creates policies with one kind of
     /// destination, but a policy from a newer release may have several.
     Outside(Vec<Egress>),
@@ -38,7 +40,7 @@ impl Egress {
 
 impl From<Selector> for PolicyTarget {
     fn from(to: Selector) -> Self {
-        Self::Containers(to)
+        Self::Containers(Arc::new(to))
     }
 }
 

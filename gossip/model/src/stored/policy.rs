@@ -89,7 +89,7 @@ fn encode(policy: &Policy) -> StoredForm {
     }
 
     let ports = encode_ports(policy, &mut to.labels);
-    StoredForm { action: policy.action, from: policy.from.clone(), to, ports }
+    StoredForm { action: policy.action, from: Selector::clone(&policy.from), to, ports }
 }
 
 fn encode_egress(egress: &Egress, labels: &mut Labels) {
@@ -182,7 +182,7 @@ fn decode_narrowly(stored: StoredForm, ranges: Vec<Cidr>) -> Policy {
     } else if !ranges.is_empty() || has_other_egress(&to.labels) {
         PolicyTarget::Outside(decode_egress(&to.labels, ranges))
     } else {
-        PolicyTarget::Containers(to)
+        PolicyTarget::from(to)
     };
     Policy { ports, ..Policy::new(action, from, target) }
 }

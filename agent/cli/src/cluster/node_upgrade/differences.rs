@@ -122,7 +122,7 @@ impl NetworkFacts {
             if !endpoints.any(|endpoint| selects(from, endpoint)) {
                 let policies = self.policies.iter().filter(|rule| includes(&rule.from, from));
                 let policies = policies.collect();
-                sources.push(Source { selector: from.clone(), endpoint: None, policies });
+                sources.push(Source { selector: Selector::clone(from), endpoint: None, policies });
             }
         }
         sources

@@ -29,7 +29,7 @@ pub(super) fn check(
     planned: &Planned,
     index: &OnceCell<Index>,
 ) -> Result<(), Refusal> {
-    for (field, selector) in [("from", Some(&deny.from)), ("to", deny.to())] {
+    for (field, selector) in [("from", Some(&*deny.from)), ("to", deny.to())] {
         let Some(name) = selector.and_then(name_part) else { continue };
         let mut endpoints = cluster.endpoints(network.id);
         if endpoints.any(|placed| name.matches(cluster.identity(placed.endpoint)).is_possible()) {

@@ -308,7 +308,7 @@ proptest! {
             let mut egress = policies.clone();
             egress.retain(|policy| n < LOCAL || !policy.is_to_host());
             egress.extend(naming.iter().map(|allow| {
-                Policy::new(PolicyAction::Allow, allow.from.clone(), Egress::everywhere())
+                Policy::new(PolicyAction::Allow, Selector::clone(&allow.from), Egress::everywhere())
             }));
 
             // Skip the published port, which has further restrictions.

@@ -124,6 +124,6 @@ impl Draft<'_> {
 
 fn with_source(policy: &Policy, from: &Selector) -> Policy {
     let mut copy = policy.clone();
-    copy.from = from.clone();
+    copy.from = from.clone().into();
     copy
 }

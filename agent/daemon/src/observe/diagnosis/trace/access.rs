@@ -13,7 +13,7 @@ use weft_flows::{removal_before, selector};
 use weft_host::container::labels::readable;
 use weft_model::{
     Domain, Egress, Endpoint, Family, Network, Node, NodeId, PolicyPort, PolicyTarget, Publication,
-    is_admissible,
+    Selector, is_admissible,
 };
 use weft_shell::command;
 use weft_vxlan::Verdict;
@@ -108,7 +108,7 @@ impl Trace<'_> {
             Target::Endpoint(target) => {
                 let selector = self.selector(target);
                 let ruling = decide(cluster, network, from, to, port);
-                let target = selector.parse().ok().map(PolicyTarget::Containers);
+                let target = selector.parse::<Selector>().ok().map(PolicyTarget::from);
                 return Destination {
                     name: selector.clone(),
                     option: "to",

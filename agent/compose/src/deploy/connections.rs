@@ -60,12 +60,7 @@ pub(crate) fn lock(member: &hosts::Host, connection: Connection) -> anyhow::Resu
 
 impl Login for Access<'_> {
     fn log_in(&self, member: &hosts::Host) -> anyhow::Result<Connection> {
-        let shell = if self.is_here(member) {
-            Shell::local()
-        } else {
-            self.logins.shell(member, &self.nodes)?
-        };
-        weft_executor::connect(shell, member.id, &self.project)
+        weft_executor::connect(self.shell(member)?, member.id, &self.project)
     }
 
     fn login_words(&self, member: &hosts::Host) -> anyhow::Result<Vec<String>> {
@@ -74,6 +69,15 @@ impl Login for Access<'_> {
 }
 
 impl Access<'_> {
+    /// Returns a shell on a member's host.
+    pub(crate) fn shell(&self, member: &hosts::Host) -> anyhow::Result<Shell> {
+        if self.is_here(member) {
+            Ok(Shell::local())
+        } else {
+            self.logins.shell(member, &self.nodes)
+        }
+    }
+
     fn is_here(&self, member: &hosts::Host) -> bool {
         self.nodes.iter().any(|node| node.this && node.id == member.id)
     }

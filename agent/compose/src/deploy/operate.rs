@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use weft_api::{client::Client, types::NodeStatus};
+use weft_api::client::Client;
 use weft_executor::{
     Connection,
     protocol::{
@@ -23,7 +23,7 @@ use weft_executor::{
     },
 };
 use weft_model::{CollectTree as _, NodeId};
-use weft_remote::{Attached, Disconnected, Input, Shell};
+use weft_remote::{Attached, Disconnected, Input};
 use weft_terminal::{
     interrupt,
     output::{self, join_with_and},
@@ -65,11 +65,10 @@ struct Target {
 
 /// A project, and its containers as the agents report them.
 struct Installation<'a> {
-    logins: &'a Logins,
+    access: Access<'a>,
     program: Program,
     project: Project,
     state: HostState,
-    nodes: Vec<NodeStatus>,
     earlier: Earlier,
     /// The hosts with another installation of the same name.
     foreign: Nodes,
@@ -97,12 +96,12 @@ impl<'a> Installation<'a> {
         {
             output::warn(format_args!("{}; {}", advice.problem, advice.remedy));
         }
-        let foreign = earlier.foreign(&Layout::new(&project, &state, files.earlier()));
 
+        let nodes = agent.nodes().await?;
+        let foreign = earlier.foreign(&Layout::new(&project, &state, files.earlier()));
         let mut installation = Self {
-            logins: &target.logins,
+            access: Access { logins: &target.logins, nodes, project: project.name.clone() },
             foreign: installation::ids(foreign),
-            nodes: agent.nodes().await?,
             services: BTreeSet::new(),
             program,
             project,
@@ -133,15 +132,6 @@ impl<'a> Installation<'a> {
         self.state.hosts[0].id == host
     }
 
-    /// Returns a shell on `host`.
-    fn shell(&self, host: &hosts::Host) -> anyhow::Result<Shell> {
-        if self.is_here(host.id) {
-            Ok(Shell::local())
-        } else {
-            self.logins.shell(host, &self.nodes)
-        }
-    }
-
     /// Starts a Compose command on `host`, without a lock.
     fn launch(
         &self,
@@ -149,7 +139,7 @@ impl<'a> Installation<'a> {
         command: &Foreground,
         input: Input,
     ) -> anyhow::Result<Attached> {
-        weft_executor::launch(self.shell(host)?, host.id, command, input)
+        weft_executor::launch(self.access.shell(host)?, host.id, command, input)
     }
 
     /// Takes the deployment lock of this host and of those with the selected services. Fails during
@@ -158,16 +148,12 @@ impl<'a> Installation<'a> {
         interrupt::watch();
         let files = Files::for_writing(&self.program, None)?;
         let workspace = workspace::read(&self.program, &files, &self.project)?;
-        let access = Access {
-            logins: self.logins,
-            nodes: self.nodes.clone(),
-            project: self.project.name.clone(),
-        };
 
         let members = &self.state.hosts;
+        let involved = installation::ids(self.hosts());
         let mut connections = Connections::default();
-        let mut fleet = connect_here(&access, members, workspace, &mut connections)?;
-        connect(&access, members, &installation::ids(self.hosts()), &mut fleet, &mut connections)?;
+        let mut fleet = connect_here(&self.access, members, workspace, &mut connections)?;
+        connect(&self.access, members, &involved, &mut fleet, &mut connections)?;
 
         for host in fleet.hosts.values() {
             ensure!(

@@ -13,7 +13,7 @@ use super::{Failures, Installation, Target};
 use crate::{
     deploy::{
         agent::Agent as _,
-        connections::in_parallel,
+        connections::{Login as _, in_parallel},
         facts::{
             container::Container,
             records::{DEPLOYMENT, DeploymentRecord, ReleaseRecord},
@@ -132,7 +132,7 @@ struct Listing {
 impl Listing {
     fn read(installation: &Installation<'_>, host: &Host) -> anyhow::Result<Self> {
         let project = &installation.project.name;
-        let connection = weft_executor::connect(installation.shell(host)?, host.id, project)?;
+        let connection = installation.access.log_in(host)?;
 
         let listed = connection.call(ListContainers { project: Some(project.clone()) })?;
         let mut containers = Container::parse_all(listed)?;

@@ -114,11 +114,13 @@ impl<'a> Installation<'a> {
 
     /// Returns the hosts that have one of the selected services, starting with this one.
     fn hosts(&self) -> Vec<&hosts::Host> {
-        let has_service = |host: &hosts::Host, service: &str| {
-            self.places(service, host.id) || host.containers_of(service).next().is_some()
-        };
         let members = self.members();
-        members.filter(|host| self.services.iter().any(|name| has_service(host, name))).collect()
+        members.filter(|host| self.services.iter().any(|name| self.is_on(name, host))).collect()
+    }
+
+    /// Returns whether the service belongs on the host, or has a container there.
+    fn is_on(&self, service: &str, host: &hosts::Host) -> bool {
+        self.places(service, host.id) || host.containers_of(service).next().is_some()
     }
 
     /// Returns whether the service belongs on the host. Without a placement, that is this one.

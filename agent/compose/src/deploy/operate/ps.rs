@@ -44,7 +44,7 @@ pub(crate) struct Ps {
     target: Target,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Row {
     service: String,
     host: String,
@@ -84,9 +84,7 @@ impl Ps {
             let listing = failures.note(&host.name, result);
             for service in &installation.services {
                 let Some(listing) = &listing else {
-                    if installation.places(service, host.id)
-                        || host.containers_of(service).next().is_some()
-                    {
+                    if installation.is_on(service, host) {
                         rows.push(Row::without_container(service, host, "unknown"));
                     }
                     continue;
@@ -182,13 +180,9 @@ impl Row {
         Self {
             service: service.into(),
             host: host.name.clone(),
-            container: None,
-            image: None,
-            image_id: None,
-            missed_deployment: false,
-            release: None,
             state: state.into(),
             status: state.into(),
+            ..Self::default()
         }
     }
 

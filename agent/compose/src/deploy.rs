@@ -46,7 +46,6 @@ use self::{
     connections::wait_for_locks,
     facts::{Facts, Options},
     logins::Logins,
-    observe::Inquiry,
     plan::{
         deployment::Deployment,
         hazards::{self, Hazard},
@@ -117,9 +116,8 @@ impl Deploy {
     /// Observes, plans and applies one deployment.
     async fn attempt(&self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let program = Program::find(self.project_options.clone())?;
-        let inquiry =
-            Inquiry { agent, options: self.options(&program), program, logins: &self.logins };
-        let (facts, connections) = observe::observe(inquiry).await?;
+        let options = self.options(&program);
+        let (facts, connections) = observe::observe(agent, program, &self.logins, options).await?;
         if let Some(path) = &self.record_facts {
             record(&facts, path).with_context(|| format!("cannot write {}", path.display()))?;
         }

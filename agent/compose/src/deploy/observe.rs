@@ -52,14 +52,6 @@ use super::{
 };
 use crate::read::{git::Git, program::Program};
 
-/// A command's request for the facts.
-pub(crate) struct Inquiry<'a> {
-    pub(crate) agent: &'a Client,
-    pub(crate) program: Program,
-    pub(crate) logins: &'a Logins,
-    pub(crate) options: Options,
-}
-
 /// The part of an observation that needs no login.
 pub(crate) struct LocalFacts {
     /// The time at which the observation began.
@@ -72,8 +64,12 @@ pub(crate) struct LocalFacts {
 }
 
 /// Returns the facts, and the logins that hold the hosts' locks.
-pub(crate) async fn observe(inquiry: Inquiry<'_>) -> anyhow::Result<(Facts, Connections)> {
-    let Inquiry { agent, mut program, logins, options } = inquiry;
+pub(crate) async fn observe(
+    agent: &Client,
+    mut program: Program,
+    logins: &Logins,
+    options: Options,
+) -> anyhow::Result<(Facts, Connections)> {
     let now = OffsetDateTime::now_utc();
     let activities = Activities::start();
 
@@ -129,7 +125,8 @@ pub(crate) async fn observe_hosts(
     // Load the views first, because a file that Compose reads is never data.
     activities.begin("reading each host's configuration");
     remote_files::describe_hosts(&mut fleet, &connections)?;
-    let mut views = loader.views(&Observer::new(&fleet, git.as_ref(), &connections))?;
+    let observer = Observer { fleet: &fleet, git: git.as_ref(), connections: &connections };
+    let mut views = loader.views(&observer)?;
     fleet.workspace.inputs.clone_from(&views.local.inputs);
 
     activities.begin("locating the data");
@@ -141,7 +138,8 @@ pub(crate) async fn observe_hosts(
     if hosts::connect(access, members, &holders, &mut fleet, &mut connections)? {
         guards::check_placements(&placement, &fleet)?;
         remote_files::describe_hosts(&mut fleet, &connections)?;
-        views = loader.views(&Observer::new(&fleet, git.as_ref(), &connections))?;
+        let observer = Observer { fleet: &fleet, git: git.as_ref(), connections: &connections };
+        views = loader.views(&observer)?;
         data = locator.locate(&mut fleet, &connections)?;
     }
     data.user_mounts = user_mounts;
@@ -178,7 +176,7 @@ fn observe_release(
     let placement =
         placement::place(&layout, &facts.source.earlier, &facts.options, facts.fleet.local())?;
     let data = DataPlan::new(facts, &placement)?;
-    let observer = Observer::new(&facts.fleet, git, connections);
+    let observer = Observer { fleet: &facts.fleet, git, connections };
 
     activities.begin("reading the sources of the images");
     facts.recipes = recipes::read(facts, &placement, &data, &observer)?;

@@ -19,14 +19,6 @@ pub(crate) struct Observer<'a> {
 }
 
 impl<'a> Observer<'a> {
-    pub(super) fn new(
-        fleet: &'a Fleet,
-        git: Option<&'a Git>,
-        connections: &'a Connections,
-    ) -> Self {
-        Self { fleet, git, connections }
-    }
-
     pub(super) fn workspace(&self) -> &'a Workspace {
         &self.fleet.workspace
     }

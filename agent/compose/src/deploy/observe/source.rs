@@ -1,19 +1,11 @@
-//! Reads the project with this host's Compose, and reviews it as it will run with the new override.
+//! Reads the project with this host's Compose.
 
 use weft_api::client::Client;
 
 use crate::{
-    deploy::{
-        facts::source::{Finding, Review, Source},
-        plan::placement::advice_as_error,
-    },
-    place::{
-        drift::not_loaded,
-        placement::{Earlier, Placement},
-    },
+    deploy::{facts::source::Source, plan::placement::advice_as_error},
+    place::{drift::not_loaded, placement::Earlier},
     read::{files::Files, host_state::HostState, program::Program, project::Project},
-    review::{self, advice::Level},
-    write::{self, settings},
 };
 
 pub(super) struct Compose<'a> {
@@ -59,31 +51,5 @@ impl Compose<'_> {
             override_file,
             selection_file: files.selection()?,
         })
-    }
-
-    /// Returns the review, and keeps the project with weft's settings.
-    pub(super) async fn review_settings(
-        &mut self,
-        placement: &Placement<'_>,
-    ) -> anyhow::Result<Review> {
-        let Self { agent, program, files, .. } = *self;
-        let mut rendered = write::render(agent, program, files, placement).await?;
-        review::add_advice(&mut rendered.outcome, placement.layout.state);
-
-        let mut advice = rendered.outcome.advice;
-        if placement.is_unchanged() {
-            // Keep only the problems, because the operator has already seen this placement's notes.
-            advice.retain(|advice| advice.severity == Level::Problem);
-        }
-
-        let findings = advice.into_iter().map(Finding::new).collect();
-        let review = Review {
-            encrypts_new: rendered.layout.encrypts_new,
-            tunnel_faults: rendered.tunnel_faults,
-            findings,
-        };
-        let program = program.merging(&settings::text(&rendered.layout));
-        self.with_settings = Some(WithSettings { program, project: rendered.outcome.project });
-        Ok(review)
     }
 }

@@ -99,8 +99,7 @@ fn left_by(release: &Release<'_>, host: &Host, service: &str) -> BTreeSet<String
 }
 
 fn is_public(port: &Port) -> bool {
-    let address = port.host_ip.trim_matches(['[', ']']).parse::<IpAddr>();
-    !address.is_ok_and(|address| address.is_loopback())
+    port.address().is_none_or(|address| !address.is_loopback())
 }
 
 /// Returns whether an address is in 2000::/3.

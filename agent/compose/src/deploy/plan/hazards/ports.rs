@@ -10,7 +10,6 @@ use crate::{
     deploy::{
         facts::{
             claims::{Claims, HostPort},
-            container::Container,
             host::Host,
         },
         plan::release::Release,
@@ -209,7 +208,6 @@ fn check_addresses(host: &Host, name: &str, claims: &Claims) -> anyhow::Result<(
 
 /// Returns whether the service already runs with the port.
 fn holds(host: &Host, service: &str, port: &HostPort) -> bool {
-    let has_port =
-        |container: &Container| container.is_running() && container.claims.ports.contains(port);
-    host.services_where(has_port).contains(service)
+    let mut replicas = host.containers_of(service);
+    replicas.any(|container| container.is_running() && container.claims.ports.contains(port))
 }

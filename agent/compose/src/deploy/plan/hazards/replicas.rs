@@ -5,10 +5,7 @@ use weft_model::NodeId;
 
 use super::Hazard;
 use crate::{
-    deploy::{
-        facts::records::Item,
-        plan::{data::survey::Surveyed, release::Release},
-    },
+    deploy::plan::{data::survey::Surveyed, release::Release},
     place::{notes::splits_data, volumes::has_data},
     read::record::Nodes,
 };
@@ -33,8 +30,7 @@ pub(crate) fn split_data(release: &Release<'_>) -> Vec<Hazard> {
             let mut remedy = String::from(
                 "Name one host, or label the service `weft.replicated: \"true\"` if that is intended.",
             );
-            let is_path = |item: &Item| matches!(item, Item::ProjectPath(_) | Item::OutsidePath(_));
-            if items.iter().all(|surveyed| is_path(&surveyed.item)) {
+            if items.iter().all(|surveyed| surveyed.item.is_path()) {
                 remedy += " If it only reads the paths that it mounts, add :ro to them.";
             }
 

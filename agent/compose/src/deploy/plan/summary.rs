@@ -147,17 +147,12 @@ fn describe_moves(deployment: &Deployment<'_>, moves: &[Move]) -> Vec<String> {
         let verb = if items.len() == 1 { "is" } else { "are" };
         let items = join_with_and(items);
         let running = services & &deployment.release.baseline.running;
-        sentences.push(if running.is_empty() {
-            format!(
-                "{} cannot start until {items} {verb} copied from {from} to {to}.",
-                join_with_and(services)
-            )
+        let effect = if running.is_empty() {
+            format!("{} cannot start until", join_with_and(services))
         } else {
-            format!(
-                "{} will stop while {items} {verb} copied from {from} to {to}.",
-                join_with_and(running)
-            )
-        });
+            format!("{} will stop while", join_with_and(running))
+        };
+        sentences.push(format!("{effect} {items} {verb} copied from {from} to {to}."));
     }
     sentences
 }

@@ -55,7 +55,10 @@ impl Check {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // If weft has generated files for this project, review only the user's original files.
         let mut program = Program::find(self.project_options.clone())?;
-        let found = self.files(&program)?;
+        let found = match &self.write {
+            Some(path) => Some(Files::for_writing(&program, path.clone())?),
+            None => Files::find(&program)?,
+        };
         let is_unplaced = found.as_ref().is_some_and(|files| files.earlier().is_empty());
         let files = found.filter(|files| self.write.is_some() || files.is_placed());
         if let Some(files) = &files {
@@ -112,14 +115,5 @@ impl Check {
         let (outcome, plan) =
             placed::write(agent, program, files, &layout, self.place.as_deref()).await?;
         Ok((outcome, Some(plan)))
-    }
-
-    /// Returns the files that `--write` updates. Without `--write`, returns the existing files,
-    /// or `None` if the project comes from standard input.
-    fn files(&self, program: &Program) -> anyhow::Result<Option<Files>> {
-        let Some(path) = &self.write else {
-            return Files::find(program);
-        };
-        Files::for_writing(program, path.clone()).map(Some)
     }
 }

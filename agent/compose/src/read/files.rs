@@ -43,7 +43,7 @@ impl Files {
     /// Separates the project's own Compose files from those that weft generated. Returns `None` if
     /// the project comes from standard input, or has no files of its own.
     pub(crate) fn find(program: &Program) -> anyhow::Result<Option<Self>> {
-        if program.is_piped() {
+        if program.project_options.is_piped() {
             return Ok(None);
         }
         let given = program.project_options.file.clone();
@@ -89,7 +89,7 @@ impl Files {
             "only Docker can run a placement; `weft compose check` lists the changes for Podman"
         );
         ensure!(
-            !program.is_piped(),
+            !program.project_options.is_piped(),
             "the Compose file cannot come from standard input, because each host needs it"
         );
 

@@ -61,7 +61,7 @@ pub(crate) struct ProjectOptions {
 }
 
 impl ProjectOptions {
-    fn is_piped(&self) -> bool {
+    pub(crate) fn is_piped(&self) -> bool {
         self.file.iter().any(|file| file == Path::new("-"))
     }
 
@@ -242,10 +242,6 @@ impl Program {
 
     pub(crate) fn is_for_podman(&self) -> bool {
         self.plugin.is_none() && has_only_podman()
-    }
-
-    pub(crate) fn is_piped(&self) -> bool {
-        self.project_options.is_piped()
     }
 
     /// Returns a program that also reads `text`, as its last file.

@@ -90,7 +90,9 @@ impl Ps {
                     continue;
                 };
 
-                let mut replicas = listing.replicas_of(service).peekable();
+                let containers = listing.containers.iter();
+                let mut replicas =
+                    containers.filter(|container| container.service() == service).peekable();
                 if replicas.peek().is_none() && installation.places(service, host.id) {
                     let has_profile = !installation.project.services[service].profiles.is_empty();
                     let state = if has_profile { "inactive" } else { "missing" };
@@ -143,10 +145,6 @@ impl Listing {
             None => DeploymentRecord::default(),
         };
         Ok(Self { containers, record })
-    }
-
-    fn replicas_of(&self, service: &str) -> impl Iterator<Item = &Container> {
-        self.containers.iter().filter(move |container| container.service() == service)
     }
 }
 

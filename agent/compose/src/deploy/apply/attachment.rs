@@ -41,9 +41,11 @@ pub(crate) fn attach_all(
     deployment: &Deployment<'_>,
     host: &mut LiveHost<'_>,
 ) -> anyhow::Result<BTreeSet<String>> {
+    let release = &deployment.release;
     let mut volume_items = Vec::new();
     let mut services = BTreeSet::new();
-    for (index, Surveyed { item, usage, .. }) in deployment.release.data.items.iter().enumerate() {
+    for (index, surveyed) in release.data.items.iter().enumerate() {
+        let Surveyed { item, usage, .. } = surveyed;
         // Earlier steps may have removed a container to move one of its volumes. Its other
         // anonymous volumes then belong to no container, so park them to be attached again.
         park_if_detached(host, item);
@@ -53,27 +55,27 @@ pub(crate) fn attach_all(
         }
 
         if item.is_path() {
-            step(host, &format!("attaching {item}"), |host| {
-                attach_path(host, &deployment.release.data.items[index])
-            })?;
+            step(host, &format!("attaching {item}"), |host| attach_path(host, surveyed))?;
         } else {
-            repair_volume(host, &deployment.release.data.items[index])?;
+            repair_volume(host, surveyed)?;
             volume_items.push(index);
             services.extend(usage.services.iter().cloned());
             // Also create the previously running services that must share a host with these
             // services, because they may provide a network namespace or a volume to them.
-            services
-                .extend(usage.group.intersection(&deployment.release.baseline.running).cloned());
+            services.extend(usage.group.intersection(&release.baseline.running).cloned());
         }
     }
 
-    services.retain(|service| deployment.release.placement.record.places(service, host.id));
+    services.retain(|service| release.placement.record.places(service, host.id));
     if !services.is_empty() {
-        create_containers(host, &services)?;
+        // Create the containers and volumes with the new override, without starting them.
+        step(host, &format!("creating the volumes of {}", join_with_and(&services)), |host| {
+            host.create(host.invocation_with(NEXT_OVERRIDE), &services, Recreate::IfChanged)
+        })?;
     }
 
     for index in volume_items {
-        step(host, &format!("attaching {}", deployment.release.data.items[index].item), |host| {
+        step(host, &format!("attaching {}", release.data.items[index].item), |host| {
             attach_volume(deployment, host, index)
         })?;
     }
@@ -92,13 +94,6 @@ pub(crate) fn repair_volume(host: &mut LiveHost<'_>, surveyed: &Surveyed) -> any
 
     step(host, &format!("repairing {}", surveyed.item), |host| {
         host.call(RepairVolume { place: place.path.clone() })
-    })
-}
-
-/// Creates the containers and volumes of `services` with the new override, without starting them.
-fn create_containers(host: &mut LiveHost<'_>, services: &BTreeSet<String>) -> anyhow::Result<()> {
-    step(host, &format!("creating the volumes of {}", join_with_and(services)), |host| {
-        host.create(host.invocation_with(NEXT_OVERRIDE), services, Recreate::IfChanged)
     })
 }
 

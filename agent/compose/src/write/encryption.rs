@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use weft_api::client::{Client, TunnelScope};
 use weft_model::CollectTree as _;
 use weft_shell::command;
@@ -46,10 +46,9 @@ pub(super) async fn find_detours<'a>(
 }
 
 async fn find_detour(agent: &Client, nodes: &Nodes) -> anyhow::Result<Option<String>> {
-    match test_tunnels(agent, TunnelScope::Nodes(nodes.iter().copied().collect())).await {
-        Ok(test) => Ok(test.detours.into_iter().next()),
-        Err(error) => Err(error.context("cannot test the paths between the project's hosts")),
-    }
+    let test = test_tunnels(agent, TunnelScope::Nodes(nodes.iter().copied().collect())).await;
+    let test = test.context("cannot test the paths between the project's hosts")?;
+    Ok(test.detours.into_iter().next())
 }
 
 /// Reports the networks that have a detour, and stay unencrypted.

@@ -29,14 +29,12 @@ impl ToolsImage {
     /// Returns the image's name. The first call imports it.
     pub(crate) fn name(&self, programs: &Programs) -> anyhow::Result<String> {
         let mut name = self.name.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*name {
-            Some(name) => Ok(name.clone()),
-            None => {
-                let imported =
-                    import(programs).context("cannot import the image that reads volumes");
-                Ok(name.insert(imported?).clone())
-            }
+        if let Some(name) = &*name {
+            return Ok(name.clone());
         }
+
+        let imported = import(programs).context("cannot import the image that reads volumes")?;
+        Ok(name.insert(imported).clone())
     }
 
     /// Removes the image, and those that killed logins have left. A failure leaves only a few links

@@ -127,11 +127,8 @@ fn stand_in_images(
     for container in
         host.own_containers().filter(|container| services.contains(container.service()))
     {
-        if !host
-            .readings
-            .images
-            .contains_key(&canonical_tag(&project.image_of(container.service())))
-        {
+        let tag = canonical_tag(&project.image_of(container.service()));
+        if !host.readings.images.contains_key(&tag) {
             entries.insert(container.service().into(), json!({"image": container.image}));
         }
     }

@@ -48,20 +48,20 @@ impl Repository {
             let marker = top.join(".git");
             let metadata = if_present(marker.metadata())
                 .with_context(|| format!("cannot read {}", marker.display()))?;
-            if let Some(metadata) = metadata {
-                let owner = Owner { uid: metadata.uid(), gid: metadata.gid() };
-                let account = Database::Users
-                    .find(&owner.uid.to_string())
-                    .with_context(|| format!("cannot look up the owner of {}", marker.display()))?;
-                let owner_home = account.and_then(|account| Some(account.login?.home));
+            let Some(metadata) = metadata else { continue };
 
-                return Ok(Some(Self {
-                    directory: directory.into(),
-                    top: top.into(),
-                    owner,
-                    owner_home,
-                }));
-            }
+            let owner = Owner { uid: metadata.uid(), gid: metadata.gid() };
+            let account = Database::Users
+                .find(&owner.uid.to_string())
+                .with_context(|| format!("cannot look up the owner of {}", marker.display()))?;
+            let owner_home = account.and_then(|account| Some(account.login?.home));
+
+            return Ok(Some(Self {
+                directory: directory.into(),
+                top: top.into(),
+                owner,
+                owner_home,
+            }));
         }
         Ok(None)
     }

@@ -179,7 +179,9 @@ fn sections(deployment: &Deployment<'_>) -> Sections {
     services.add_changes(&mut sections);
     restarts::add(&mut sections, deployment);
     images::add(&mut sections, release, fleet);
-    files::add(&mut sections, release, fleet);
+    for id in fleet.ids() {
+        files::add(&mut sections, release, &fleet.hosts[&id]);
+    }
     data::add(&mut sections, deployment, fleet);
     services.add_effects(&mut sections);
     sections

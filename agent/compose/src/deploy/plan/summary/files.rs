@@ -7,17 +7,11 @@ use weft_terminal::output::join_with_and;
 
 use super::sections::Sections;
 use crate::deploy::{
-    facts::{fleet::Fleet, host::Host},
+    facts::host::Host,
     plan::{release::Release, size::size},
 };
 
-pub(crate) fn add(sections: &mut Sections, release: &Release<'_>, fleet: &Fleet) {
-    for id in fleet.ids() {
-        add_update(sections, release, &fleet.hosts[&id]);
-    }
-}
-
-fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host) {
+pub(crate) fn add(sections: &mut Sections, release: &Release<'_>, host: &Host) {
     let Some(update) = release.updates.get(&host.id) else { return };
     let name = &host.name;
 

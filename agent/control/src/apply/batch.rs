@@ -8,7 +8,7 @@ use weft_model::{Label, PolicyAction};
 use super::Change;
 use crate::{
     limits::{MAX_RECORD_BYTES, json_bytes},
-    request::{Planned, PolicyFields, Request, ServiceOrder},
+    request::{Planned, PolicyFields, Request},
 };
 
 /// One request that combines the similar changes at the start of a list.
@@ -43,14 +43,25 @@ impl Batch {
                 let network = network.to_string();
                 Some(Self { len, request: Request::RemovePolicies { network, names } })
             }
-            first @ (Change::CreateService(_)
+            Change::CreateService(_)
             | Change::UpdateService { .. }
-            | Change::RemoveService { .. }) => {
-                let orders = leading_orders(changes, first);
-                Some(Self { len: orders.len(), request: Request::Services(orders) })
-            }
+            | Change::RemoveService { .. } => Some(Self::of_services(changes, MAX_RECORD_BYTES)),
             _ => None,
         }
+    }
+
+    /// Returns the changes to services at the start of `changes` that are of one kind, and together
+    /// fit in `max_bytes`.
+    pub(crate) fn of_services(changes: &[Change], max_bytes: usize) -> Self {
+        let mut orders = Vec::new();
+        for change in within(changes, max_bytes) {
+            if mem::discriminant(change) != mem::discriminant(&changes[0]) {
+                break;
+            }
+            let Request::Service(order) = change.clone().into() else { break };
+            orders.push(order);
+        }
+        Self { len: orders.len(), request: Request::Services(orders) }
     }
 }
 
@@ -72,19 +83,6 @@ fn planned(changes: &[Change]) -> Planned {
         }
     }
     planned
-}
-
-/// Returns the changes to services at the start of `changes` that are of the same kind as `first`.
-fn leading_orders(changes: &[Change], first: &Change) -> Vec<ServiceOrder> {
-    let mut orders = Vec::new();
-    for change in within_size_limit(changes) {
-        if mem::discriminant(change) != mem::discriminant(first) {
-            break;
-        }
-        let Request::Service(order) = change.clone().into() else { break };
-        orders.push(order);
-    }
-    orders
 }
 
 /// Returns the policies that the start of `changes` adds, up to the first change of another kind or
@@ -124,9 +122,13 @@ fn leading_removals(changes: &[Change], network: &Label, action: Option<&str>) -
 
 /// Returns the changes from the start of the list that together fit in `MAX_RECORD_BYTES`.
 pub(crate) fn within_size_limit(changes: &[Change]) -> impl Iterator<Item = &Change> {
-    changes.iter().scan(0, |bytes, change| {
+    within(changes, MAX_RECORD_BYTES)
+}
+
+fn within(changes: &[Change], max_bytes: usize) -> impl Iterator<Item = &Change> {
+    changes.iter().scan(0, move |bytes, change| {
         *bytes += size(change);
-        (*bytes <= MAX_RECORD_BYTES).then_some(change)
+        (*bytes <= max_bytes).then_some(change)
     })
 }
 

@@ -101,9 +101,15 @@ impl DryRun {
 
         self.core.assumes_vips_in = self.core.network_with_enough_vips(changes, &self.waived);
 
+        // Each batch costs a pass over all services, so use few if none can wait for a VIP.
+        let batch = match self.core.assumes_vips_in {
+            Some(_) => Some(Batch::of_services(changes, self.core.room_for_services())),
+            None => Batch::first_of(changes),
+        };
+
         // If the batch applies no change, try the first change alone, because only a batch of new
         // policies reports the reason for a refusal.
-        match Batch::first_of(changes).and_then(|batch| self.ask_batch(batch, inspect)) {
+        match batch.and_then(|batch| self.ask_batch(batch, inspect)) {
             Some(Ok(Answer::Made(count @ 1..))) => Ok(count),
             Some(Err(refusal)) if matches!(first, Change::AddPolicy { .. }) => Err(refusal),
             _ => self.change(first.clone(), inspect).map(|()| 1),

@@ -14,7 +14,7 @@ use weft_model::{
 
 use super::Controller;
 use crate::{
-    limits::{MAX_ITEM_BYTES, json_bytes},
+    limits::{MAX_ITEM_BYTES, MAX_RECORD_BYTES, json_bytes},
     refusal::{Refusal, RefusalKind},
     request::Description,
 };
@@ -25,6 +25,8 @@ use crate::{
 const MAX_GROUP_BYTES: usize = 2 << 20;
 const MAX_NODE_BYTES: usize = Member::MAX_BYTES / 4 * 3;
 const MAX_NODE_RECORDS: usize = Member::MAX_RECORDS / 8 * 7;
+/// How much a service's VIPs and history can enlarge its record beyond the request that creates it.
+const RECORD_BYTES_PER_REQUEST_BYTE: usize = 6;
 /// The maximum number of entries in one allocation table.
 const MAX_DELEGATIONS: usize = 16_384;
 
@@ -198,6 +200,17 @@ impl Controller {
             "cannot publish the {kind}: this host has reached the limit of {limit}; remove unused \
              containers, services, policies or networks"
         )))
+    }
+
+    /// Returns the JSON size of the new services that one request may have without passing a limit
+    /// unnoticed. The checks count only the published records.
+    pub(super) fn room_for_services(&self) -> usize {
+        let free = if self.has_spare_quota() {
+            MAX_GROUP_BYTES.saturating_sub(self.publisher.bytes())
+        } else {
+            0
+        };
+        (free / RECORD_BYTES_PER_REQUEST_BYTE).max(MAX_RECORD_BYTES)
     }
 
     /// Returns whether this node uses less than half of its quota, and so may store records that it

@@ -152,6 +152,19 @@ fn dry_run_of_a_lone_host_finds_the_end_of_the_subnet() {
     assert!(copy.advance(&changes[5..], &|_| None).is_err());
 }
 
+#[test]
+fn dry_run_takes_large_batches_that_stop_short_of_the_size_limit() {
+    let mut hosts = Hosts::new(1);
+    hosts.create_network(1, json!({"name": "app", "subnets": ["10.9.0.0/16", "fd00:9::/64"]}));
+    let changes = dynamic(4000);
+
+    let mut copy = DryRun::new(hosts.fork(1));
+    let first = copy.advance(&changes, &|_| None).unwrap();
+    assert!(first > 5 * Batch::first_of(&changes).unwrap().len, "{first}");
+    assert!(copy.advance(&changes[first..], &|_| None).is_ok(), "the batch passed the limit");
+    assert!(dry_run(&mut hosts, &changes) < changes.len());
+}
+
 fn create_app(hosts: &mut Hosts, subnet: &str) -> NetworkId {
     hosts.create_network(1, json!({"name": "app", "subnets": [subnet]}))
 }

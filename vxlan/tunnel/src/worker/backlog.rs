@@ -18,8 +18,8 @@ use std::{
 pub(super) struct Backlog {
     /// An upper bound on the bytes that wait for the link.
     waiting: usize,
-    /// The current limit outside a burst. It is above [`LIMIT`] while a burst drains.
-    limit: usize,
+    /// The bytes that may still be added outside a burst.
+    room: usize,
     /// The unsent bytes that do not wait for the link, such as probes that wait for a dead peer's
     /// MAC address.
     stuck: usize,
@@ -34,7 +34,7 @@ impl Backlog {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             waiting: 0,
-            limit: LIMIT,
+            room: LIMIT,
             stuck: 0,
             lowest_while_refusing: None,
             last_short: now,
@@ -63,12 +63,12 @@ impl Backlog {
         }
 
         // A burst that drains by itself delays nothing for long, and TCP's slow start needs it.
-        let limit = if now - self.last_short < BURST_TIME { BURST_LIMIT } else { self.limit };
-        let with_frame = self.waiting + charge(len);
-        let is_admitted = with_frame <= limit;
+        let is_burst = now - self.last_short < BURST_TIME;
+        let room = if is_burst { BURST_LIMIT.saturating_sub(self.waiting) } else { self.room };
+        let is_admitted = charge(len) <= room;
         if is_admitted {
-            self.waiting = with_frame;
-            self.limit = self.limit.max(with_frame);
+            self.waiting += charge(len);
+            self.room = self.room.saturating_sub(charge(len));
             self.lowest_while_refusing = None;
             self.last_progress = now;
         } else if self.lowest_while_refusing.is_none() {
@@ -88,10 +88,9 @@ impl Backlog {
         self.stuck = if had_time_to_drain { unsent } else { self.stuck.min(unsent) };
         let waiting = unsent - self.stuck;
 
-        // The limit sinks a little more slowly than a burst drains, which leaves room for quiet flows.
+        // Above the limit, as after a burst, a share of what has drained keeps quiet flows going.
         let drained = self.waiting.saturating_sub(waiting);
-        let sunk = self.limit.saturating_sub(drained - drained / QUIET_SHARE);
-        self.limit = if waiting < LIMIT { LIMIT } else { sunk.max(LIMIT) };
+        self.room = LIMIT.checked_sub(waiting).unwrap_or(self.room + drained / QUIET_SHARE);
         self.waiting = waiting;
     }
 }
@@ -189,8 +188,10 @@ mod tests {
         let mut uplink = Uplink::new(40);
         while uplink.send(LARGE) {}
         uplink.upload(100);
+        // Frames that were on their way to a relay reach the socket late.
+        uplink.queued += 500_000;
 
-        for _ in 0..50 {
+        for _ in 0..60 {
             uplink.upload(20);
             assert!(uplink.send(100), "refused behind {} bytes", uplink.queued);
         }

@@ -103,7 +103,9 @@ impl DryRun {
 
         // Each batch costs a pass over all services, so use few if none can wait for a VIP.
         let batch = match self.core.assumes_vips_in {
-            Some(_) => Some(Batch::of_services(changes, self.core.room_for_services())),
+            Some(_) => {
+                Some(Batch::of_services(in_one_network(changes), self.core.room_for_services()))
+            }
             None => Batch::first_of(changes),
         };
 
@@ -234,4 +236,13 @@ impl DryRun {
         }
         outcome
     }
+}
+
+/// Returns the new services at the start of `changes` that are in the network of the first.
+fn in_one_network(changes: &[Change]) -> &[Change] {
+    let mut runs = changes.chunk_by(|one, next| match (one, next) {
+        (Change::CreateService(one), Change::CreateService(next)) => one.network == next.network,
+        _ => false,
+    });
+    runs.next().unwrap_or_default()
 }

@@ -246,8 +246,9 @@ fn is_copyable(
         fleet.hosts.values().filter(|host| placement.record.places(service, host.id));
     ensure!(
         is_shared && new_hosts.all(|host| host.volumes.get(name).is_some_and(is_same)),
-        "cannot move {service}, because its volume {name} is on a device or a server; create a network \
-         volume with the same options on the new hosts, or mount a path instead"
+        "cannot move {service}, because weft cannot copy its volume {name} from a device, server or \
+         plugin; if the new hosts reach the same storage, create the volume there with the same \
+         options, or else mount a path instead"
     );
     Ok(false)
 }

@@ -43,8 +43,9 @@ fn move_of_a_device() {
             json!({"type": "ext4", "device": "/dev/sdb"}),
         )
         .refuses(
-            "cannot move db, because its volume shop_data is on a device or a server; create a \
-             network volume with the same options on the new hosts, or mount a path instead",
+            "cannot move db, because weft cannot copy its volume shop_data from a device, server or \
+             plugin; if the new hosts reach the same storage, create the volume there with the same \
+             options, or else mount a path instead",
         );
 }
 
@@ -54,8 +55,9 @@ fn move_of_a_plugins_volume_that_the_new_host_lacks() {
         .project(json!({"volumes": {"data": {"driver": "lvm"}}}))
         .edit("/fleet/hosts/@h1/volumes/shop_data/driver", json!("lvm"))
         .refuses(
-            "cannot move db, because its volume shop_data is on a device or a server; create a \
-             network volume with the same options on the new hosts, or mount a path instead",
+            "cannot move db, because weft cannot copy its volume shop_data from a device, server or \
+             plugin; if the new hosts reach the same storage, create the volume there with the same \
+             options, or else mount a path instead",
         );
 }
 

@@ -23,20 +23,21 @@ use crate::{Client, client::ClientError};
 
 /// Drain connections from a container or a node
 ///
-/// Stops new connections and waits for open ones to close. The command returns when every node has
-/// acknowledged the drain and all TCP connections are closed, or when the timeout expires. The
+/// Stops new connections and waits for open ones to close. The command returns when every reachable
+/// node has acknowledged the drain and all TCP connections are closed, or when the timeout expires. The
 /// target keeps draining, even across agent restarts, until it exits or you run the command with
 /// --undo. The drain of a node and those of its containers are undone separately.
 ///
-/// The command shows the nodes and clients that it waits for. It does not wait for weft's health
-/// checks, or for connections to a scraped port that serves only metrics.
+/// The command shows the nodes and clients that it waits for, and names the nodes that it could not
+/// ask. It does not wait for weft's health checks, or for connections to a scraped port that serves only
+/// metrics.
 ///
 /// A drained node keeps serving each service until another backend is ready, and stays out of it until
 /// --undo once that one has proved to work. For a service that it keeps serving, the command waits only
 /// for the connections that were open at the start. It does not wait for direct connections between a
 /// service's replicas. It names both, and each service that it leaves without a ready backend.
 ///
-/// Exits with status 4 if connections remain open or a node has not acknowledged the drain.
+/// Exits with status 4 if connections remain open or a reachable node has not acknowledged the drain.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft drain web-1 --stop

@@ -35,6 +35,10 @@ fn move_of_the_whole_directory() {
     );
 }
 
+const NOT_COPYABLE: &str = "cannot move db, because weft cannot copy its volume shop_data from a device, server or \
+     plugin; if the new hosts reach the same storage, create the volume there with the same \
+     options, or else mount a path instead";
+
 #[test]
 fn move_of_a_device() {
     Recording::moved()
@@ -42,11 +46,7 @@ fn move_of_a_device() {
             "/fleet/hosts/@h1/volumes/shop_data/options",
             json!({"type": "ext4", "device": "/dev/sdb"}),
         )
-        .refuses(
-            "cannot move db, because weft cannot copy its volume shop_data from a device, server or \
-             plugin; if the new hosts reach the same storage, create the volume there with the same \
-             options, or else mount a path instead",
-        );
+        .refuses(NOT_COPYABLE);
 }
 
 #[test]
@@ -54,11 +54,7 @@ fn move_of_a_plugins_volume_that_the_new_host_lacks() {
     Recording::moved()
         .project(json!({"volumes": {"data": {"driver": "lvm"}}}))
         .edit("/fleet/hosts/@h1/volumes/shop_data/driver", json!("lvm"))
-        .refuses(
-            "cannot move db, because weft cannot copy its volume shop_data from a device, server or \
-             plugin; if the new hosts reach the same storage, create the volume there with the same \
-             options, or else mount a path instead",
-        );
+        .refuses(NOT_COPYABLE);
 }
 
 #[test]

@@ -120,7 +120,8 @@ fn receive(
     all: &OnceLock<u64>,
     highest: &AtomicU64,
 ) -> anyhow::Result<Arrived> {
-    let (mut arrived, mut seen) = (Arrived::default(), Vec::new());
+    let mut arrived = Arrived::default();
+    let mut seen = Vec::new();
     let (mut last, mut buffer) = (Instant::now(), [0; 65536]);
     loop {
         let length = match socket.recv(&mut buffer) {

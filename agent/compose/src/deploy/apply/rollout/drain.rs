@@ -55,7 +55,7 @@ impl Drain {
         Ok(Self { host: host.id, endpoints: drained, began: Instant::now() })
     }
 
-    /// Once the drain has finished, adds the hosts that it could not ask to `unasked`.
+    /// Once the drain has finished, adds the hosts that have not acknowledged it to `unasked`.
     pub(crate) async fn is_finished(
         &self,
         agent: &dyn Agent,
@@ -70,13 +70,23 @@ impl Drain {
         }
 
         let is_overdue = elapsed >= MAX_DURATION;
-        let Ok(mut drains) = agent.drains(self.host).await else { return is_overdue };
+        let mut drains = match agent.drains(self.host).await {
+            Ok(drains) => drains,
+            Err(error) if is_overdue => {
+                warn(format_args!("cannot confirm that a drain has finished: {}", Chain(&error)));
+                return true;
+            }
+            Err(_) => return false,
+        };
         drains.retain(|drain| self.endpoints.contains(&drain.id));
         let is_finished = is_overdue
             || drains.iter().all(|drain| drain.waits_for.is_empty() && drain.connections == 0);
         if is_finished {
-            let hosts = drains.into_iter().flat_map(|drain| drain.unasked);
-            unasked.extend(hosts.map(|host| host.node));
+            for drain in drains {
+                unasked.extend(drain.unasked.into_iter().map(|host| host.node));
+                // These hosts are reachable, but their agents have not responded in time.
+                unasked.extend(drain.waits_for.into_iter().map(|host| host.node));
+            }
         }
         is_finished
     }

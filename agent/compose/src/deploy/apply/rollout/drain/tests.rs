@@ -5,7 +5,7 @@ use serde_json::json;
 use tokio::time::{self, Instant};
 use weft_api::{
     client::ClientError,
-    types::{DrainStatus, EndpointStatus},
+    types::{DrainStatus, EndpointStatus, WaitedFor},
 };
 use weft_control::fixture::node_id;
 use weft_model::{EndpointId, NodeId};
@@ -32,6 +32,22 @@ async fn finished_drain_names_its_unasked_hosts() {
         assert!(drain.is_finished(&agent, &mut unasked).await);
         assert_eq!(unasked, BTreeSet::from(["h3".to_owned()]));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overdue_drain_names_a_host_whose_agent_is_stopped() {
+    let own = EndpointId::from([1; 16]);
+    let waits_for = vec![WaitedFor { node: "h2".into(), node_id: node_id(2) }];
+    let agent = FixedDrains(vec![DrainStatus { waits_for, ..status(own, 0, 3) }]);
+    let drain = Drain { host: node_id(1), endpoints: [own].into(), began: Instant::now() };
+    let mut unasked = BTreeSet::new();
+
+    time::advance(MIN_DURATION).await;
+    assert!(!drain.is_finished(&agent, &mut unasked).await);
+
+    time::advance(MAX_DURATION).await;
+    assert!(drain.is_finished(&agent, &mut unasked).await);
+    assert_eq!(unasked, BTreeSet::from(["h2".to_owned(), "h3".to_owned()]));
 }
 
 fn status(id: EndpointId, connections: usize, unasked: u8) -> DrainStatus {

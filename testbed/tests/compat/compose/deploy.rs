@@ -309,10 +309,15 @@ fn expect_rewritten_whole(record: Record) -> anyhow::Result<()> {
     let current: Value = serde_json::from_slice(&fs::read(&path)?)?;
     ensure!(current != stored, "{} was not written again", path.display());
 
-    // Each deployment raises the revision, and a new container has a new anonymous volume.
+    // Each deployment raises the revision and has its own time.
     if let Some(revision) = stored["revision"].as_u64() {
         stored["revision"] = (revision + 1).into();
     }
+    if let Some(time) = stored.pointer_mut("/release/time") {
+        *time = Value::Null;
+    }
+
+    // A new container has a new anonymous volume.
     for item in stored.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
         if item["copies"]["current"] == true {
             item["copies"]["volume"] = Value::Null;

@@ -174,8 +174,10 @@ fn service_map_draws_each_dependency_once() -> anyhow::Result<()> {
     browser.activate(".box", "db")?;
     browser.lists(ARROWS, &[&denied, &audited, "api to db, icmp: allowed"])?;
     browser.shows("aside", &["Incoming", "web-1 → db", "Outgoing", "audited"])?;
+    // The allow would cancel the deny, so the remedy removes that first.
+    let removal = format!("weft policy rm shop {deny}");
     let exception = "weft policy allow shop --from web,weft.project= --to db,weft.project=";
-    browser.shows("aside", &[exception, "which opens all ports"])?;
+    browser.shows("aside", &[&format!("{removal} && {exception}"), "which opens all ports"])?;
     browser.press("Escape", 27)?;
     browser.wait_until("document.activeElement.matches('.box[href$=db]')")?;
     browser.activate("[aria-label=Policies] a", &deny)?;
@@ -183,6 +185,7 @@ fn service_map_draws_each_dependency_once() -> anyhow::Result<()> {
     browser.activate("aside a", "Close")?;
 
     // A new policy changes the arrow without new traffic, and an exited container keeps its name.
+    host.sh(&removal)?;
     let fixed = format!("web to db, icmp: allowed by {}", host.sh(exception)?);
     arrows.pop();
     arrows.push(&fixed);

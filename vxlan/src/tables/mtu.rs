@@ -15,6 +15,7 @@ use weft_model::{CollectTree as _, EndpointId};
 use crate::{
     Table, Transport,
     sys::{
+        link::Link,
         namespace::{self, Namespace},
         netlink::{InNetwork, Netlink, NetlinkError},
         reconcile::{KernelError, KernelTable},
@@ -46,10 +47,17 @@ pub(crate) struct SandboxEnd {
     index: u32,
 }
 
+impl SandboxEnd {
+    fn of(bridge_end: &Link) -> Option<Self> {
+        Some(Self { nsid: bridge_end.peer_nsid, index: bridge_end.peer? })
+    }
+}
+
+/// A change to one end of the port whose bridge end is called `name`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum MtuOp {
     BridgeEnd { name: String, mtu: u32 },
-    SandboxEnd { endpoint: EndpointId, end: SandboxEnd, mtu: u32 },
+    SandboxEnd { name: String, endpoint: EndpointId, end: SandboxEnd, mtu: u32 },
 }
 
 /// Returns the operations that lower port MTUs. They run first, so that no port sends packets that
@@ -59,7 +67,7 @@ pub(crate) fn plan_narrower(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     for (&endpoint, port) in actual {
         let mtu = port.wanted(network);
         if port.sandbox_mtu.unwrap_or(port.bridge_mtu) > mtu {
-            ops.push(MtuOp::SandboxEnd { endpoint, end: port.sandbox_end, mtu });
+            ops.push(port.set_sandbox_end(endpoint, mtu));
         }
         if port.bridge_mtu > mtu {
             ops.push(MtuOp::BridgeEnd { name: port.name.clone(), mtu });
@@ -84,7 +92,7 @@ pub(crate) fn plan_wider(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
             None => true,
         };
         if raises_sandbox_end {
-            ops.push(MtuOp::SandboxEnd { endpoint, end: port.sandbox_end, mtu });
+            ops.push(port.set_sandbox_end(endpoint, mtu));
         }
     }
     ops
@@ -124,6 +132,10 @@ impl PortMtu {
     fn wanted(&self, network: u16) -> u32 {
         self.pinned.unwrap_or(network).into()
     }
+
+    fn set_sandbox_end(&self, endpoint: EndpointId, mtu: u32) -> MtuOp {
+        MtuOp::SandboxEnd { name: self.name.clone(), endpoint, end: self.sandbox_end, mtu }
+    }
 }
 
 /// The [`KernelTable`] for the MTUs of both ends of a network's ports.
@@ -143,10 +155,9 @@ impl KernelTable for KernelMtus<'_> {
         let mut mtus = PortMtus::new();
         for link in self.inside.links()?.into_values() {
             let Some(label) = link.alias.as_deref().and_then(ports::Label::parse) else { continue };
-            let Some(index) = link.peer else { continue };
-            let sandbox_end = SandboxEnd { nsid: link.peer_nsid, index };
+            let Some(sandbox_end) = SandboxEnd::of(&link) else { continue };
             let sandbox_mtu =
-                self.inside.link_in(sandbox_end.nsid, index).ok().map(|link| link.mtu);
+                self.inside.link_in(sandbox_end.nsid, sandbox_end.index).ok().map(|link| link.mtu);
             let bridge_mtu = link.mtu;
             let pinned = label.mtu;
             let port = PortMtu { name: link.name, bridge_mtu, sandbox_mtu, sandbox_end, pinned };
@@ -161,11 +172,28 @@ impl KernelTable for KernelMtus<'_> {
             MtuOp::BridgeEnd { .. } => None,
         });
         let sandboxes = self.find(nsids.collect_tree());
-        ops.iter().map(|op| self.apply_one(op, &sandboxes)).collect()
+        let apply = |op| self.apply_one(op, &sandboxes).or_else(|error| self.follow(op, error));
+        ops.iter().map(apply).collect()
     }
 }
 
 impl KernelMtus<'_> {
+    /// Repeats a failed `op` if the engine has moved the port's sandbox end since the read, as it
+    /// does when a container starts. Succeeds if the port is gone, and otherwise returns `error`.
+    fn follow(&mut self, op: &MtuOp, error: KernelError) -> Result<(), KernelError> {
+        let (MtuOp::BridgeEnd { name, .. } | MtuOp::SandboxEnd { name, .. }) = op;
+        let Some(bridge_end) = self.inside.find_link(name)? else { return Ok(()) };
+
+        match (op, SandboxEnd::of(&bridge_end)) {
+            (&MtuOp::SandboxEnd { endpoint, end, mtu, .. }, Some(moved)) if moved != end => {
+                let op = MtuOp::SandboxEnd { name: name.clone(), endpoint, end: moved, mtu };
+                let sandboxes = self.find(moved.nsid.into_iter().collect_tree());
+                self.apply_one(&op, &sandboxes)
+            }
+            _ => Err(error),
+        }
+    }
+
     fn apply_one(
         &mut self,
         op: &MtuOp,
@@ -223,9 +251,15 @@ impl fmt::Display for MtuOp {
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        os::fd::AsRawFd as _,
+        process::{self, Command},
+    };
+
     use proptest::prelude::*;
 
     use super::*;
+    use crate::sys::reconcile::reconcile;
 
     fn any_mtus() -> impl Strategy<Value = PortMtus> {
         let mtu = || 1400..1403u32;
@@ -304,7 +338,39 @@ mod tests {
         let mtus = [(endpoint, port)].into();
         assert_eq!(plan_narrower(1400, &mtus), []);
         let ops = plan_wider(1400, &mtus);
-        assert_eq!(ops, [MtuOp::SandboxEnd { endpoint, end, mtu }]);
+        assert_eq!(ops, [MtuOp::SandboxEnd { name: "v01".into(), endpoint, end, mtu }]);
         assert!(ops[0].to_string().contains(&endpoint.to_string()), "{}", ops[0]);
+    }
+
+    #[test]
+    #[ignore = "needs root: run `make test`"]
+    fn ports_may_move_or_vanish_after_the_read() {
+        let [network, sandbox] = [(); 2].map(|()| Namespace::temporary().unwrap());
+        let sh = |script: &str| {
+            let output = network.run(|| {
+                Ok::<_, KernelError>(Command::new("sh").args(["-ec", script]).output().unwrap())
+            });
+            assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+        };
+        for n in [1, 2] {
+            let endpoint = EndpointId::from([n; 16]);
+            sh(&format!(
+                "ip link add port{n} type veth peer name eth{n}
+                 ip link set port{n} alias 'weft port {endpoint} 02:00:00:00:00:0{n}'"
+            ));
+        }
+
+        let inside = &mut Netlink::in_network(&network).unwrap();
+        let mut table = KernelMtus { inside, host: &sandbox, transport: Transport::Local };
+        let pass = reconcile(&mut table, |actual| {
+            let sandbox = format!("/proc/{}/fd/{}", process::id(), sandbox.file().as_raw_fd());
+            sh(&format!("ip link set eth1 netns {sandbox}; ip link delete port2"));
+            plan_narrower(1400, actual)
+        });
+
+        assert!(pass.errors.is_empty(), "{:?}", pass.errors);
+        let ports = table.read().unwrap();
+        let mtus: Vec<_> = ports.values().map(|port| (port.bridge_mtu, port.sandbox_mtu)).collect();
+        assert_eq!(mtus, [(1400, Some(1400))]);
     }
 }

@@ -180,7 +180,7 @@ impl<'a> Checker<'a> {
         let (world, mut active) = (self.world, Active::new());
         self.converge(|| declarations::backends(world, model, &mut active))?;
         self.converge(|| names::compare(world, model, &active))?;
-        let lookups = || model.containers.values().filter_map(|it| model.resolves_domain(it));
+        let lookups = || model.containers.values().filter_map(|it| model.resolves_domain(it, None));
         self.journal.count("lookups under egress policies", lookups().count());
         self.journal.count("refused lookups", lookups().filter(|resolves| !resolves).count());
         world.traffic.set_flows(Vec::new());

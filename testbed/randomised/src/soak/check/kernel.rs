@@ -10,7 +10,7 @@ use super::{Differences, describe};
 use crate::soak::{
     Netns,
     declarations::Mode,
-    model::{Container, Model, Network},
+    model::{Container, Model, Network, NetworkId},
     node::{Node, text},
     outcome::Violation,
     world::World,
@@ -18,12 +18,32 @@ use crate::soak::{
 
 /// Returns the attached containers that have no default route.
 fn unrouted<'a>(world: &World, model: &'a Model) -> Vec<&'a Container> {
-    let has_route = |container: &Container| {
-        let routes = read_proc(&world.netns(container), "route").unwrap_or_default();
-        routes.lines().any(|line| line.split('\t').nth(1) == Some("00000000"))
-    };
     let all = model.containers.values();
-    all.filter(|it| !model.networks_of(it).is_empty() && !has_route(it)).collect()
+    all.filter(|it| !model.networks_of(it).is_empty() && next_hop(world, it).is_none()).collect()
+}
+
+/// Returns the network that has the IPv4 default route of `container`.
+pub(super) fn routed_network(
+    world: &World,
+    model: &Model,
+    container: &Container,
+) -> Option<NetworkId> {
+    let next_hop = next_hop(world, container)?;
+    model.networks_of(container).into_iter().find(|id| {
+        let mut subnets = model.network(id).into_iter().flat_map(|network| &network.subnets);
+        subnets.any(|subnet| gateway(subnet) == Some(next_hop))
+    })
+}
+
+/// Returns the gateway of the IPv4 default route of `container`.
+fn next_hop(world: &World, container: &Container) -> Option<IpAddr> {
+    let routes = read_proc(&world.netns(container), "route").ok()?;
+    routes.lines().find_map(|line| match line.split('\t').collect::<Vec<_>>()[..] {
+        [_, "00000000", gateway, ..] => {
+            Some(u32::from_str_radix(gateway, 16).ok()?.to_ne_bytes().into())
+        }
+        _ => None,
+    })
 }
 
 pub(super) fn default_routes(world: &World, model: &Model) -> Differences {

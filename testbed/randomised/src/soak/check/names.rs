@@ -7,7 +7,7 @@ use std::{
 
 use weft_testbed::{Question, query};
 
-use super::{Active, Differences};
+use super::{Active, Differences, kernel};
 use crate::soak::{
     declarations::{CONTAINERS, DOMAIN, Prefer, SERVICES},
     listing,
@@ -46,13 +46,20 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
         }
     }
     for client in model.containers.values().filter(has_agent) {
-        if let Some(resolves) = model.resolves_domain(client) {
+        let node = &world.nodes[usize::from(client.host) - 1];
+        // Release 0.9.0 refuses names only under a domain policy.
+        if node.is_previous() && !model.has_domain_policy(client) {
+            continue;
+        }
+
+        let routed = kernel::routed_network(world, model, client);
+        if let Some(resolves) = model.resolves_domain(client, routed.as_ref()) {
             // Docker forwards permitted names to the host's servers, and lab hosts have none.
             if resolves && client.is_docker() {
                 continue;
             }
             // The policy that started a refusal may have kept the name resolving.
-            let policies = || world.nodes[usize::from(client.host) - 1].get("policies");
+            let policies = || node.get("policies");
             if !resolves && policies()?.as_array().into_iter().flatten().any(listing::is_lookup) {
                 continue;
             }

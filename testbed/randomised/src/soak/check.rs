@@ -180,9 +180,13 @@ impl<'a> Checker<'a> {
         let (world, mut active) = (self.world, Active::new());
         self.converge(|| declarations::backends(world, model, &mut active))?;
         self.converge(|| names::compare(world, model, &active))?;
-        let lookups = || model.containers.values().filter_map(|it| model.resolves_domain(it, None));
-        self.journal.count("lookups under egress policies", lookups().count());
-        self.journal.count("refused lookups", lookups().filter(|resolves| !resolves).count());
+        for container in model.containers.values() {
+            if let Some(resolves) = names::should_resolve_domain(world, model, container)? {
+                self.journal.count("lookups under egress policies", 1);
+                self.journal.count("refused lookups", usize::from(!resolves));
+            }
+        }
+
         world.traffic.set_flows(Vec::new());
         let probes = probes::plan(world, model, &active);
         self.journal.count("connections", probes.len());

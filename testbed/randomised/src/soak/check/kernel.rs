@@ -12,14 +12,21 @@ use crate::soak::{
     declarations::Mode,
     model::{Container, Model, Network, NetworkId},
     node::{Node, text},
-    outcome::Violation,
+    outcome::{Outcome, Violation},
     world::World,
 };
 
-/// Returns the attached containers that have no default route.
-fn unrouted<'a>(world: &World, model: &'a Model) -> Vec<&'a Container> {
-    let all = model.containers.values();
-    all.filter(|it| !model.networks_of(it).is_empty() && next_hop(world, it).is_none()).collect()
+/// Reports the attached containers that have no default route.
+pub(super) fn default_routes(world: &World, model: &Model) -> Differences {
+    let mut differences = Vec::new();
+    for container in model.containers.values() {
+        let is_attached = !model.networks_of(container).is_empty();
+        if is_attached && next_hop(world, container)?.is_none() {
+            let detail = format!("{} on h{}", container.uid, container.host);
+            differences.push(Violation::new("no-default-route", detail));
+        }
+    }
+    Ok(differences)
 }
 
 /// Returns the network that has the IPv4 default route of `container`.
@@ -27,29 +34,26 @@ pub(super) fn routed_network(
     world: &World,
     model: &Model,
     container: &Container,
-) -> Option<NetworkId> {
-    let next_hop = next_hop(world, container)?;
-    model.networks_of(container).into_iter().find(|id| {
+) -> Outcome<Option<NetworkId>> {
+    let Some(next_hop) = next_hop(world, container)? else { return Ok(None) };
+    let has_next_hop = |id: &NetworkId| {
         let mut subnets = model.network(id).into_iter().flat_map(|network| &network.subnets);
         subnets.any(|subnet| gateway(subnet) == Some(next_hop))
-    })
+    };
+    Ok(model.networks_of(container).into_iter().find(has_next_hop))
 }
 
 /// Returns the gateway of the IPv4 default route of `container`.
-fn next_hop(world: &World, container: &Container) -> Option<IpAddr> {
-    let routes = read_proc(&world.netns(container), "route").ok()?;
-    routes.lines().find_map(|line| match line.split('\t').collect::<Vec<_>>()[..] {
-        [_, "00000000", gateway, ..] => {
-            Some(u32::from_str_radix(gateway, 16).ok()?.to_ne_bytes().into())
+fn next_hop(world: &World, container: &Container) -> Outcome<Option<IpAddr>> {
+    for route in read_proc(&world.netns(container), "route")?.lines() {
+        // The columns start with the interface, the destination and the gateway.
+        let columns: Vec<_> = route.split('\t').collect();
+        if let [_, "00000000", gateway, ..] = columns[..] {
+            let octets = u32::from_str_radix(gateway, 16)?.to_ne_bytes();
+            return Ok(Some(octets.into()));
         }
-        _ => None,
-    })
-}
-
-pub(super) fn default_routes(world: &World, model: &Model) -> Differences {
-    let violation =
-        |it: &Container| Violation::new("no-default-route", format!("{} on h{}", it.uid, it.host));
-    Ok(unrouted(world, model).into_iter().map(violation).collect())
+    }
+    Ok(None)
 }
 
 pub(super) fn compare(world: &World, model: &Model) -> Differences {

@@ -12,7 +12,7 @@ use crate::soak::{
     declarations::{CONTAINERS, DOMAIN, Prefer, SERVICES},
     listing,
     model::{Container, Key, Model},
-    outcome::Violation,
+    outcome::{Outcome, Violation},
     sockets::OUTSIDE,
     world::World,
 };
@@ -46,20 +46,13 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
         }
     }
     for client in model.containers.values().filter(has_agent) {
-        let node = &world.nodes[usize::from(client.host) - 1];
-        // Release 0.9.0 refuses names only under a domain policy.
-        if node.is_previous() && !model.has_domain_policy(client) {
-            continue;
-        }
-
-        let routed = kernel::routed_network(world, model, client);
-        if let Some(resolves) = model.resolves_domain(client, routed.as_ref()) {
+        if let Some(resolves) = should_resolve_domain(world, model, client)? {
             // Docker forwards permitted names to the host's servers, and lab hosts have none.
             if resolves && client.is_docker() {
                 continue;
             }
             // The policy that started a refusal may have kept the name resolving.
-            let policies = || node.get("policies");
+            let policies = || world.nodes[usize::from(client.host) - 1].get("policies");
             if !resolves && policies()?.as_array().into_iter().flatten().any(listing::is_lookup) {
                 continue;
             }
@@ -68,6 +61,22 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
         }
     }
     Ok(differences)
+}
+
+/// Returns whether `client` must get an answer for the external name, or `None` if no policy
+/// concerns that.
+pub(super) fn should_resolve_domain(
+    world: &World,
+    model: &Model,
+    client: &Container,
+) -> Outcome<Option<bool>> {
+    let routed = kernel::routed_network(world, model, client)?;
+    let Some(resolves) = model.resolves_domain(client, routed.as_ref()) else { return Ok(None) };
+
+    // Release 0.9.0 refuses names only under a domain policy.
+    let node = &world.nodes[usize::from(client.host) - 1];
+    let never_refuses = node.is_previous() && !model.has_domain_policy(client);
+    Ok(Some(resolves || never_refuses))
 }
 
 /// Returns whether the client's project may still own a name that it does not run in `network`.

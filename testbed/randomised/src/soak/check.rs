@@ -7,10 +7,10 @@ mod incidents;
 mod connections;
 mod withdrawals;
 mod declarations;
-mod kernel;
 mod large;
 mod leftovers;
 mod names;
+mod kernel;
 mod status;
 mod probes;
 

@@ -231,7 +231,7 @@ fn services(count: u16) -> NetworkBalance {
     let frontends = (0..count).flat_map(of).collect();
     NetworkBalance {
         gateway_mac: MacAddr::for_gateway(net()),
-        gateways: [GATEWAY].into(),
+        gateways: [Prefix { ip: GATEWAY, len: 16 }].into(),
         frontends,
         silent: Default::default(),
     }

@@ -381,7 +381,7 @@ mod tests {
     fn repair_fails_if_loaded_rules_never_appear() {
         let namespace = Namespace::temporary().unwrap();
         let mut nft = Nft::open(&namespace).unwrap();
-        let gateways = ["10.1.0.254".parse().unwrap()].into();
+        let gateways = base::test_gateways(&["10.1.0.254/24"]);
         let base = base::rules(MacAddr::for_gateway(NetworkId::from([1; 16])), &gateways, 7);
         Services::new(7).repair(&mut nft, &base, &BTreeSet::new()).unwrap();
 

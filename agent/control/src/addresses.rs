@@ -2,6 +2,7 @@
 //!
 //! `weft-ipam` allocates addresses within a subnet, and `controller/address_space.rs` runs it.
 
+pub(crate) mod gateways;
 pub(crate) mod nat_addresses;
 pub mod plan;
 pub mod reuse;

@@ -13,9 +13,9 @@ mod status;
 mod network;
 mod path;
 mod policy;
-mod port;
 mod services_status;
 mod services;
+mod port;
 
 pub use admission::{Admission, MAX_ADMITTED, surplus};
 pub use firewall::{FirewallBlocks, FirewallRule};

@@ -15,6 +15,8 @@ use weft_model::{
     Source, Spread,
 };
 
+use crate::Prefix;
+
 /// The complete desired state of services on this host. Each value replaces the previous state.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct DesiredServices {
@@ -30,8 +32,8 @@ pub struct DesiredServices {
 pub struct NetworkBalance {
     /// The anycast gateway's MAC address, which the bridge has on every host.
     pub gateway_mac: MacAddr,
-    /// The anycast gateway's addresses, at most one per family.
-    pub gateways: BTreeSet<IpAddr>,
+    /// The anycast gateway's addresses with the lengths of their subnets, at most one per family.
+    pub gateways: BTreeSet<Prefix>,
     /// The backend pool of each frontend.
     pub frontends: BTreeMap<Frontend, Arc<Pool>>,
     /// The addresses of backends on unreachable hosts, each with the time after which an

@@ -126,7 +126,7 @@ pub(super) fn services() -> NetworkBalance {
     let kinds = [(Protocol::Tcp, None), (Protocol::Udp, Some(Duration::from_mins(1)))];
     NetworkBalance {
         gateway_mac: MacAddr::for_gateway(id()),
-        gateways: ips(GATEWAY).collect_tree(),
+        gateways: prefixes(GATEWAY).into_iter().collect_tree(),
         frontends: kinds.map(frontend).into(),
         silent: Default::default(),
     }

@@ -9,8 +9,9 @@
 //! refuse new connections for a moment. [`portable`](super::portable) has a second encoding of the
 //! rules that use the slot maps, so change both together.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
+use weft_desired::Prefix;
 use weft_model::{Family, MacAddr, Spread};
 
 use super::{
@@ -24,13 +25,13 @@ use crate::{
 };
 
 /// Returns the load balancer's ruleset, which does not depend on the configured services.
-pub(crate) fn rules(gateway_mac: MacAddr, gateways: &BTreeSet<IpAddr>, seed: u32) -> Ruleset {
+pub(crate) fn rules(gateway_mac: MacAddr, gateways: &BTreeSet<Prefix>, seed: u32) -> Ruleset {
     let mut chains = vec![refuse()];
     chains.extend(backend_selection(seed));
     chains.extend(translate(gateways));
     chains.extend([dispatch(), requests(), answers()]);
     chains.extend([retired::chain(), resets(gateways), lost_backends()]);
-    chains.extend(redirect_replies(gateway_mac));
+    chains.extend(redirect_replies(gateway_mac, gateways));
     Ruleset::new(Set::all().map(declaration).collect(), chains)
 }
 
@@ -149,7 +150,7 @@ fn lost_backends() -> Chain {
 /// (RFC 6298 §2.1) and reaches another backend if the first has been removed by then. A second RST is
 /// forwarded. It is recognised by its acknowledgement number, because a retransmitted SYN has the
 /// same sequence number.
-fn resets(gateways: &BTreeSet<IpAddr>) -> Chain {
+fn resets(gateways: &BTreeSet<Prefix>) -> Chain {
     // An assured connection is established, so its RST is no response to a SYN. Mark it for the
     // sweep, which prolongs the entry if conntrack has not accepted the RST.
     let mut rules = vec![
@@ -162,7 +163,7 @@ fn resets(gateways: &BTreeSet<IpAddr>) -> Chain {
     // On a network with IPv4, each VIP has an IPv4 address too. Refuse its IPv6 clients at once,
     // because they try that address next, and many backends listen only on IPv4. The clients of
     // published ports are behind the uplink instead of the bridge.
-    if gateways.iter().any(IpAddr::is_ipv4) {
+    if gateways.iter().any(|gateway| gateway.ip.is_ipv4()) {
         rules.push("meta nfproto ipv6 oifname \"br0\" return".into());
     }
 
@@ -178,10 +179,10 @@ fn resets(gateways: &BTreeSet<IpAddr>) -> Chain {
 ///
 /// If the backend is remote, its host does the SNAT. This host asks for that by sending the frame
 /// from a special variant of its router MAC address, which the ingress rules select by a mark.
-fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
+fn translate(gateways: &BTreeSet<Prefix>) -> Vec<Chain> {
     let mut rules = Vec::new();
     let mut chains = Vec::new();
-    for gateway in gateways {
+    for Prefix { ip: gateway, .. } in gateways {
         let (ip, n) = FAMILIES[usize::from(gateway.is_ipv6())];
 
         // A backend has connected to its own service, and was selected itself.
@@ -238,9 +239,8 @@ fn answers() -> Chain {
 }
 
 /// Builds the bridge chains that redirect backend replies for local clients to the gateway. The
-/// bridge would deliver them directly, but only the gateway can reverse the DNAT. The chain `lift`
-/// does the redirection, by rewriting a frame's destination to the gateway's MAC address.
-fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
+/// bridge would deliver them directly, but only the gateway can reverse the DNAT.
+fn redirect_replies(gateway_mac: MacAddr, gateways: &BTreeSet<Prefix>) -> Vec<Chain> {
     let mut rules = vec![
         format!("ether daddr {gateway_mac} goto to-gateway"),
         // Skip the reply lookups unless the destination is in `@clients`. Every client of a service
@@ -262,21 +262,36 @@ fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
 
     let hook = "type filter hook prerouting priority -200; policy accept;";
     let table = BRIDGE;
-    let to_gateway = vec![
+    // Record only local senders as clients. Frames from other hosts to the gateway are ingress
+    // traffic.
+    let record_client = vec![format!("{FROM_LOCAL_ENDPOINT} update @clients {{ ether saddr }}")];
+    let mut chains =
+        vec![lift(gateway_mac, gateways), Chain::new(table, "to-gateway", record_client)];
+    chains.extend(redirect_requests());
+    chains.push(Chain { table, name: "prerouting".into(), hook: Some(hook.into()), rules });
+    chains
+}
+
+/// Builds the chain that redirects a frame, by rewriting its destination to the gateway's MAC
+/// address.
+fn lift(gateway_mac: MacAddr, gateways: &BTreeSet<Prefix>) -> Chain {
+    let mut rules = Vec::new();
+    // Leave alone the traffic that another container routes to or from outside the subnet. The
+    // gateway does not know that route, and would send the packets out of the host.
+    for subnet in gateways {
+        let (ip, _) = FAMILIES[usize::from(subnet.ip.is_ipv6())];
+        rules.push(format!("{ip} daddr != {subnet} accept"));
+        rules.push(format!("{ip} saddr != {subnet} accept"));
+    }
+
+    rules.extend([
         // The sender expects no router on its own link, so a TTL of 1 must survive the extra hop.
         // A TTL of 2 would leave as 1, and the fast path recognises a routed packet by a change.
         "ip ttl 1 ip ttl set 3".into(),
         "ip6 hoplimit 1 ip6 hoplimit set 3".into(),
         format!("ether daddr set {gateway_mac} meta pkttype set host"),
-    ];
-    // Record only local senders as clients. Frames from other hosts to the gateway are ingress
-    // traffic.
-    let record_client = vec![format!("{FROM_LOCAL_ENDPOINT} update @clients {{ ether saddr }}")];
-    let mut chains =
-        vec![Chain::new(table, "lift", to_gateway), Chain::new(table, "to-gateway", record_client)];
-    chains.extend(redirect_requests());
-    chains.push(Chain { table, name: "prerouting".into(), hook: Some(hook.into()), rules });
-    chains
+    ]);
+    Chain::new(BRIDGE, "lift", rules)
 }
 
 /// Builds the chains that redirect local endpoints' direct connections to a backend through the
@@ -364,6 +379,16 @@ const FRAGMENTS: [(&str, u8, &str); 2] =
 /// Matches frames from a local endpoint, as opposed to a tunnel device.
 const FROM_LOCAL_ENDPOINT: &str = "iifname != { \"vx0\", \"tap0\" }";
 
+/// Parses gateways that are written as `10.1.0.254/24`.
+#[cfg(test)]
+pub(super) fn test_gateways(gateways: &[&str]) -> BTreeSet<Prefix> {
+    let parse = |text: &&str| {
+        let (ip, len) = text.split_once('/').unwrap();
+        Prefix { ip: ip.parse().unwrap(), len: len.parse().unwrap() }
+    };
+    gateways.iter().map(parse).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use weft_model::NetworkId;
@@ -371,13 +396,12 @@ mod tests {
     use super::*;
 
     fn base(gateways: &[&str]) -> Ruleset {
-        let gateways = gateways.iter().map(|ip| ip.parse().unwrap()).collect();
-        rules(MacAddr::for_gateway(NetworkId::from([1; 16])), &gateways, 1)
+        rules(MacAddr::for_gateway(NetworkId::from([1; 16])), &test_gateways(gateways), 1)
     }
 
     #[test]
     fn base_ruleset_matches_snapshot() {
-        insta::assert_snapshot!(base(&["10.1.0.254", "fd00:1::fe"]).script());
+        insta::assert_snapshot!(base(&["10.1.0.254/24", "fd00:1::fe/64"]).script());
     }
 
     #[test]
@@ -385,8 +409,8 @@ mod tests {
         let labels = |gateways: &[&str]| {
             base(gateways).labels().into_values().flatten().collect::<BTreeSet<_>>()
         };
-        let (one, other) = (labels(&["10.1.0.254"]), labels(&["10.1.0.253"]));
-        assert_eq!(one, labels(&["10.1.0.254"]));
+        let (one, other) = (labels(&["10.1.0.254/24"]), labels(&["10.1.0.253/24"]));
+        assert_eq!(one, labels(&["10.1.0.254/24"]));
         assert!(one.is_disjoint(&other));
     }
 }

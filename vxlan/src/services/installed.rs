@@ -2,11 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
 };
 
-use weft_desired::{Frontend, NetworkBalance, Pool};
+use weft_desired::{Frontend, NetworkBalance, Pool, Prefix};
 use weft_model::CollectTree as _;
 
 use super::{
@@ -32,7 +31,7 @@ pub(crate) struct Installed {
     counts: BTreeMap<Object, u32>,
     /// Elements that no frontend references, kept because existing connections may need them.
     pub(crate) lingering: BTreeSet<Element>,
-    gateways: BTreeSet<IpAddr>,
+    gateways: BTreeSet<Prefix>,
     seed: u32,
 }
 
@@ -94,7 +93,8 @@ impl Installed {
             slot_diffs.extend(self.replace(frontend, None, &mut deltas));
         }
         for (frontend, pool, role) in changed {
-            let gateway = desired.gateways.iter().any(|ip| ip.is_ipv4() == frontend.ip.is_ipv4());
+            let is_of_family = |gateway: &Prefix| gateway.ip.is_ipv4() == frontend.ip.is_ipv4();
+            let gateway = desired.gateways.iter().any(is_of_family);
             let tracked = Tracked { pool: Arc::clone(pool), role, gateway, large_table: None };
             slot_diffs.extend(self.replace(frontend, Some(tracked), &mut deltas));
         }
@@ -273,6 +273,8 @@ fn recount<K: Clone + Ord>(counts: &mut BTreeMap<K, u32>, key: &K, delta: i32) -
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use std::time::Duration;
 
     use proptest::prelude::*;
@@ -321,7 +323,10 @@ mod tests {
             });
         (frontends, any::<bool>()).prop_map(|(frontends, gateway)| NetworkBalance {
             gateway_mac: MacAddr::for_gateway(NetworkId::from([1; 16])),
-            gateways: gateway.then(|| IpAddr::from([10, 1, 0, 254])).into_iter().collect(),
+            gateways: gateway
+                .then_some(Prefix { ip: [10, 1, 0, 254].into(), len: 24 })
+                .into_iter()
+                .collect(),
             frontends,
             silent: BTreeMap::new(),
         })

@@ -145,7 +145,7 @@ mod tests {
     #[test]
     #[ignore = "needs root: run `make test`"]
     fn netlink_rules_equal_their_text() {
-        let gateways = ["10.1.0.254", "fd00:1::fe"].map(|ip| ip.parse().unwrap()).into();
+        let gateways = base::test_gateways(&["10.1.0.254/24", "fd00:1::fe/64"]);
         let base = base::rules(MacAddr::for_gateway(NetworkId::from([1; 16])), &gateways, 7);
         let [text, portable] = [(); 2].map(|()| Namespace::temporary().unwrap());
         load(&text, &base.script()).unwrap();

@@ -11,6 +11,7 @@ mod direct;
 mod east_west;
 mod exposed;
 mod fast_path;
+mod forwarders;
 mod ingress;
 mod own_ports;
 mod ports;

@@ -20,7 +20,7 @@ use weft_model::{
 
 use super::port_targets::{Addresses, PublishedTarget, frontend};
 use crate::{
-    addresses::nat_addresses::NatSettings,
+    addresses::{gateways::gateways, nat_addresses::NatSettings},
     cluster::{self, BackendState, Cluster, ServiceView, services::choice::Replicas},
     host_context::{HostContext, uplink},
     host_port::host_ports,
@@ -396,7 +396,7 @@ impl View<'_> {
             });
         let balance = NetworkBalance {
             gateway_mac: MacAddr::for_gateway(network.id),
-            gateways: network.pools.iter().map(|pool| pool.gateway).collect_tree(),
+            gateways: gateways(network).into_iter().collect_tree(),
             frontends,
             silent: silent.clone(),
         };

@@ -9,7 +9,7 @@ use std::{
 
 use ipnet::Ipv4Net;
 use weft_desired::{
-    Desired, HostRules, IngressRoutes, OverlayNetwork, PROBE_NETWORK, Port, Prefix, RemoteEndpoint,
+    Desired, HostRules, IngressRoutes, OverlayNetwork, PROBE_NETWORK, Port, RemoteEndpoint,
     Transport, UplinkPools,
 };
 use weft_model::{
@@ -19,6 +19,7 @@ use weft_model::{
 
 use super::probes::{probe_network, probed_hosts};
 use crate::{
+    addresses::gateways::gateways,
     balancer::projection::carried,
     cluster::{Cluster, FloatingHolder, is_mistakable},
     host_context::{HostContext, SealedPorts, link_pools, uplink},
@@ -278,12 +279,6 @@ fn ingress_routes(
 /// keeps unique.
 fn has_derived_mac(endpoint: &Endpoint, network: NetworkId) -> bool {
     endpoint.ips().any(|ip| MacAddr::for_address(network, ip) == endpoint.mac)
-}
-
-fn gateways(network: &Network) -> Vec<Prefix> {
-    let gateway =
-        |pool: &weft_model::Pool| Prefix { ip: pool.gateway, len: pool.subnet.prefix_len() };
-    network.pools.iter().map(gateway).collect()
 }
 
 /// The minimum MTU of an IPv4 network. IPv4 links need only 68 bytes, but hosts may send 576 (RFC

@@ -14,7 +14,7 @@ use weft_desired::{
     Backend, DesiredServices, Frontend, NetworkBalance, NetworkServicesStatus, Pool,
 };
 use weft_model::{EndpointId, MacAddr, NetworkId, Protocol, Source, Spread, VtepAddr};
-use weft_vxlan::{AttachSpec, HostRules, Namespace, OverlayNetwork};
+use weft_vxlan::{AttachSpec, HostRules, Namespace, OverlayNetwork, Prefix};
 
 use crate::lab::{self, Net, StoppedHost, Underlay};
 pub(crate) use crate::{
@@ -204,7 +204,7 @@ impl Service {
         }
         NetworkBalance {
             gateway_mac: MacAddr::for_gateway(net()),
-            gateways: GATEWAYS.into(),
+            gateways: GATEWAY_PREFIXES.into(),
             frontends,
             silent: BTreeMap::new(),
         }
@@ -219,6 +219,8 @@ pub(crate) const VIPS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(10, 1, 0, 200)), IpAddr::V6(v6(200))];
 pub(crate) const GATEWAYS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(10, 1, 0, 254)), IpAddr::V6(v6(254))];
+pub(crate) const GATEWAY_PREFIXES: [Prefix; 2] =
+    [Prefix { ip: GATEWAYS[0], len: 24 }, Prefix { ip: GATEWAYS[1], len: 64 }];
 
 const fn v6(last: u16) -> Ipv6Addr {
     Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, last)

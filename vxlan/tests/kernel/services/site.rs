@@ -13,7 +13,7 @@ use weft_desired::{
 };
 use weft_model::{Family, MacAddr, Protocol, Source, Spread, Vni};
 use weft_vxlan::{
-    AddressPair, HostRules, IngressRoutes, Namespace, OverlayNetwork, Port, Prefix, RemoteEndpoint,
+    AddressPair, HostRules, IngressRoutes, Namespace, OverlayNetwork, Port, RemoteEndpoint,
     Transport, Uplink,
 };
 
@@ -21,7 +21,7 @@ use crate::{
     lab::{self, Settings, StoppedHost},
     services::{
         pair::{
-            GATEWAYS, endpoint, eventually, ips, mac, namespace, net, node, run_isolated,
+            GATEWAY_PREFIXES, endpoint, eventually, ips, mac, namespace, net, node, run_isolated,
             runtime_builder, spec, vtep,
         },
         traffic::serve,
@@ -278,7 +278,7 @@ fn services(host: u8, published: &[PublishedPort]) -> DesiredServices {
     }
     let balance = NetworkBalance {
         gateway_mac: MacAddr::for_gateway(net()),
-        gateways: GATEWAYS.into(),
+        gateways: GATEWAY_PREFIXES.into(),
         frontends,
         silent: BTreeMap::new(),
     };
@@ -312,7 +312,7 @@ fn network(host: u8) -> OverlayNetwork {
         },
         mtu: 1450,
         gateway_mac: MacAddr::for_gateway(net()),
-        gateways: GATEWAYS.map(|ip| Prefix { ip, len: if ip.is_ipv4() { 24 } else { 64 } }).into(),
+        gateways: GATEWAY_PREFIXES.into(),
         vips: BTreeSet::new(),
         internal: false,
         multicast: false,

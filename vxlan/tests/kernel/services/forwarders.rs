@@ -1,0 +1,81 @@
+//! Tests of backends whose traffic passes through a container that routes to a LAN.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use weft_model::Protocol;
+
+use crate::services::{
+    pair::{Pair, Service, VIPS, attempt, eventually, ips, mac, net, on_pair, run},
+    traffic::{Answer, request, serve},
+};
+
+const ROUTER: u8 = 1;
+/// One backend is on the router's host, and one is not.
+const BACKENDS: [u8; 2] = [2, 11];
+const PORT: u16 = 8080;
+/// The addresses behind the router.
+const LAN: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(10, 8, 0, 1)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 8, 0, 0, 0, 0, 0, 1)),
+];
+
+#[test]
+fn backends_reach_the_lan_through_their_router() {
+    on_pair(&[1, 2, 11], async |pair| {
+        let every_port = Service { port: None, target: None, ..Service::new(80, PORT, &BACKENDS) };
+        set_up(&pair, &every_port).await;
+        serve(ROUTER, pair.sandbox(ROUTER), PORT);
+
+        for backend in BACKENDS {
+            for (lan, client) in LAN.into_iter().zip(ips(backend)) {
+                let answer = request(pair.sandbox(backend), Protocol::Tcp, (lan, PORT));
+                assert_eq!(answer, Ok(Answer { container: ROUTER, client }), "{client} to {lan}");
+            }
+        }
+    });
+}
+
+#[test]
+fn lan_reaches_the_target_port_of_backends() {
+    on_pair(&[1, 2, 11], async |pair| {
+        set_up(&pair, &Service::new(PORT, PORT, &BACKENDS)).await;
+        let router = pair.sandbox(ROUTER);
+
+        for container in BACKENDS {
+            for (client, ip) in LAN.into_iter().zip(ips(container)) {
+                run(router, &format!("ip route add {ip} dev eth0 src {client}"));
+                for protocol in [Protocol::Tcp, Protocol::Udp] {
+                    let answer = request(router, protocol, (ip, PORT));
+                    assert_eq!(answer, Ok(Answer { container, client }), "{protocol} to {ip}");
+                }
+            }
+        }
+    });
+}
+
+/// Routes the backends to the LAN, and starts `service`.
+async fn set_up(pair: &Pair, service: &Service) {
+    let router = pair.sandbox(ROUTER);
+    for host in [&pair.one, &pair.two] {
+        host.desire_network(net(), |network| network.forwarders = [mac(ROUTER)].into());
+    }
+    // The router has the LAN's addresses itself. It must not use them in ARP requests, which the
+    // network would drop as spoofed.
+    run(router, "ip link set lo up; sysctl -w net.ipv4.conf.all.arp_announce=2");
+    for (lan, next_hop) in LAN.into_iter().zip(ips(ROUTER)) {
+        run(router, &format!("ip address add {lan} dev lo"));
+        for backend in BACKENDS {
+            let sandbox = pair.sandbox(backend);
+            run(sandbox, &format!("ip route add {lan} via {next_hop}"));
+            let ping = format!("ping -n -c 1 -W 1 {lan}");
+            eventually("the LAN responds", async || attempt(sandbox, &ping).map(drop)).await;
+        }
+    }
+
+    for backend in BACKENDS {
+        serve(backend, pair.sandbox(backend), PORT);
+    }
+    pair.serve(&service.balance(1)).await;
+    // Backends' frames are redirected only if their destination has been a client.
+    request(router, Protocol::Tcp, (VIPS[0], PORT)).unwrap();
+}

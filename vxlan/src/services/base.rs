@@ -409,8 +409,12 @@ mod tests {
         let labels = |gateways: &[&str]| {
             base(gateways).labels().into_values().flatten().collect::<BTreeSet<_>>()
         };
-        let (one, other) = (labels(&["10.1.0.254/24"]), labels(&["10.1.0.253/24"]));
-        assert_eq!(one, labels(&["10.1.0.254/24"]));
-        assert!(one.is_disjoint(&other));
+        let original = labels(&["10.1.0.254/24"]);
+        let other_address = labels(&["10.1.0.253/24"]);
+        let larger_subnet = labels(&["10.1.0.254/23"]);
+
+        assert_eq!(original, labels(&["10.1.0.254/24"]));
+        assert!(original.is_disjoint(&other_address));
+        assert!(original.is_disjoint(&larger_subnet));
     }
 }

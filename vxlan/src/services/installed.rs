@@ -321,12 +321,10 @@ mod tests {
                 }
                 all
             });
-        (frontends, any::<bool>()).prop_map(|(frontends, gateway)| NetworkBalance {
+        let gateway = Prefix { ip: [10, 1, 0, 254].into(), len: 24 };
+        (frontends, any::<bool>()).prop_map(move |(frontends, has_gateway)| NetworkBalance {
             gateway_mac: MacAddr::for_gateway(NetworkId::from([1; 16])),
-            gateways: gateway
-                .then_some(Prefix { ip: [10, 1, 0, 254].into(), len: 24 })
-                .into_iter()
-                .collect(),
+            gateways: has_gateway.then_some(gateway).into_iter().collect(),
             frontends,
             silent: BTreeMap::new(),
         })

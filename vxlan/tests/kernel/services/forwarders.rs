@@ -6,7 +6,7 @@ use weft_model::Protocol;
 
 use crate::services::{
     pair::{Pair, Service, VIPS, attempt, eventually, ips, mac, net, on_pair, run},
-    traffic::{Answer, request, serve},
+    traffic::{Answer, UdpClient, request, serve},
 };
 
 const ROUTER: u8 = 1;
@@ -48,6 +48,22 @@ fn lan_reaches_the_target_port_of_backends() {
                     let answer = request(router, protocol, (ip, PORT));
                     assert_eq!(answer, Ok(Answer { container, client }), "{protocol} to {ip}");
                 }
+            }
+        }
+    });
+}
+
+#[test]
+fn large_datagrams_pass_through_the_router() {
+    on_pair(&[1, 2, 11], async |pair| {
+        set_up(&pair, &Service::new(PORT, PORT, &BACKENDS)).await;
+        let router = pair.sandbox(ROUTER);
+
+        for container in BACKENDS {
+            for (client, ip) in LAN.into_iter().zip(ips(container)) {
+                run(router, &format!("ip route add {ip} dev eth0 src {client}"));
+                let answer = UdpClient::start(router, (ip, PORT)).request(20_000);
+                assert_eq!(answer, Ok(Answer { container, client }), "{client} to {ip}");
             }
         }
     });

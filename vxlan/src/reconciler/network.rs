@@ -780,7 +780,7 @@ fn desired_rules(
         rules.elements.extend(admitted::senders(part.network));
     }
     if goal.refusal.is_some() {
-        rules.ruleset = unreachable::add(rules.ruleset, part.network.gateway_mac);
+        rules.ruleset = unreachable::add(rules.ruleset, part.network);
     }
     rules
 }

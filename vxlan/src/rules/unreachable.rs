@@ -5,18 +5,25 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use weft_model::MacAddr;
-
 use super::{BRIDGE_TABLE, INET};
-use crate::sys::nft::{
-    Chain, Declaration, Request, Ruleset, Value, add_elements, flush_elements, octets,
+use crate::{
+    OverlayNetwork,
+    sys::nft::{Chain, Declaration, Request, Ruleset, Value, add_elements, flush_elements, octets},
 };
 
 /// Extends `ruleset` with two chains: one on the bridge that diverts SYNs for the refused addresses
-/// to the `gateway`, and one there that rejects them. [`renewal`] fills their sets of addresses.
-pub(crate) fn add(ruleset: Ruleset, gateway: MacAddr) -> Ruleset {
-    let mut sets = Vec::new();
+/// to the gateway, and one there that rejects them. [`renewal`] fills their sets of addresses.
+pub(crate) fn add(ruleset: Ruleset, network: &OverlayNetwork) -> Ruleset {
+    // Leave alone the clients behind a container that routes traffic. The gateway has no route to
+    // them, and would send the error out of the host.
     let mut redirects = Vec::new();
+    for subnet in &network.gateways {
+        let ip = if subnet.ip.is_ipv4() { "ip" } else { "ip6" };
+        redirects.push(format!("{ip} saddr != {subnet} accept"));
+    }
+
+    let gateway = network.gateway_mac;
+    let mut sets = Vec::new();
     let mut rejects = Vec::new();
     let families = [
         ("ip", "ipv4_addr", "icmp type host-unreachable"),

@@ -277,7 +277,8 @@ fn redirect_replies(gateway_mac: MacAddr, gateways: &BTreeSet<Prefix>) -> Vec<Ch
 fn lift(gateway_mac: MacAddr, gateways: &BTreeSet<Prefix>) -> Chain {
     let mut rules = Vec::new();
     // Leave alone the traffic that another container routes to or from outside the subnet. The
-    // gateway does not know that route, and would send the packets out of the host.
+    // gateway does not know that route, and would send the outbound packets out of the host. The
+    // inbound ones would lose that container's MAC address, by which policies recognise them.
     for subnet in gateways {
         let (ip, _) = FAMILIES[usize::from(subnet.ip.is_ipv6())];
         rules.push(format!("{ip} daddr != {subnet} accept"));

@@ -1,12 +1,16 @@
 //! Tests of backends whose traffic passes through a container that routes to a LAN.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    io::ErrorKind::HostUnreachable,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream},
+};
 
 use weft_model::Protocol;
+use weft_vxlan::{DeadHosts, Namespace};
 
 use crate::services::{
-    pair::{Pair, Service, VIPS, attempt, eventually, ips, mac, net, on_pair, run},
-    traffic::{Answer, UdpClient, request, serve},
+    pair::{Pair, Service, VIPS, attempt, eventually, ips, mac, net, node, on_pair, run},
+    traffic::{Answer, Failed, UdpClient, request, serve},
 };
 
 const ROUTER: u8 = 1;
@@ -53,6 +57,30 @@ fn lan_reaches_the_target_port_of_backends() {
     });
 }
 
+/// Policies recognise routed packets by the router's MAC address.
+#[test]
+fn requests_from_the_lan_keep_the_mac_address_of_the_router() {
+    on_pair(&[1, 2, 11], async |pair| {
+        set_up(&pair, &Service::new(PORT, PORT, &BACKENDS)).await;
+        let router = pair.sandbox(ROUTER);
+        let only_from_router = format!(
+            "nft 'add table inet test; \
+             add chain inet test input {{ type filter hook input priority 0; }}; \
+             add rule inet test input tcp dport {PORT} ether saddr != {} reject with tcp reset'",
+            mac(ROUTER)
+        );
+
+        for container in BACKENDS {
+            run(pair.sandbox(container), &only_from_router);
+            for (client, ip) in LAN.into_iter().zip(ips(container)) {
+                run(router, &format!("ip route add {ip} dev eth0 src {client}"));
+                let answer = request(router, Protocol::Tcp, (ip, PORT));
+                assert_eq!(answer, Ok(Answer { container, client }), "{client} to {ip}");
+            }
+        }
+    });
+}
+
 #[test]
 fn large_datagrams_pass_through_the_router() {
     on_pair(&[1, 2, 11], async |pair| {
@@ -67,6 +95,39 @@ fn large_datagrams_pass_through_the_router() {
             }
         }
     });
+}
+
+/// The refused host keeps running, so it answers every connection that the gateway leaves alone.
+#[test]
+fn lan_clients_are_not_refused_for_a_dead_host() {
+    on_pair(&[1, 2, 11], async |pair| {
+        set_up(&pair, &Service::new(PORT, PORT, &BACKENDS)).await;
+        let router = pair.sandbox(ROUTER);
+        let container = BACKENDS[1];
+
+        for (client, ip) in LAN.into_iter().zip(ips(container)) {
+            eventually("only the router itself is refused", async || {
+                pair.one.plane.refuse(DeadHosts { plain: [node(2)].into(), ..Default::default() });
+                check_unreachable(router, ip)?;
+
+                run(router, &format!("ip route add {ip} dev eth0 src {client}"));
+                let answer = request(router, Protocol::Tcp, (ip, PORT));
+                assert_eq!(answer, Ok(Answer { container, client }), "{client} to {ip}");
+                run(router, &format!("ip route del {ip}"));
+
+                // A retransmitted SYN would also get an answer, once the refusal has expired.
+                check_unreachable(router, ip)
+            })
+            .await;
+        }
+    });
+}
+
+fn check_unreachable(from: &Namespace, ip: IpAddr) -> Result<(), String> {
+    match from.run(|| Ok::<_, Failed>(TcpStream::connect((ip, PORT))?)) {
+        Err(Failed::Socket(error)) if error.kind() == HostUnreachable => Ok(()),
+        other => Err(format!("{other:?}")),
+    }
 }
 
 /// Routes the backends to the LAN, and starts `service`.

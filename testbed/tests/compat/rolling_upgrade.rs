@@ -9,6 +9,7 @@ mod kernel_state;
 mod narrowing;
 mod new_connections;
 mod random_rollback;
+mod routers;
 
 use std::{
     fs,

@@ -73,9 +73,7 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
             drop(burst);
         }
         let before = host.status()?["version"].clone();
-        install(host, binary)?;
-        host.stop_agent(Stop::Gracefully)?;
-        host.start_agent()?;
+        replace_agent(host, binary)?;
         let after = host.status()?["version"].clone();
         ensure!(after != before, "both binaries report version {after}");
         lab.wait_all_alive(TIMEOUT)?;
@@ -250,6 +248,12 @@ fn attach_new_containers(lab: &Lab, creator: &Host, step: usize) -> anyhow::Resu
     }
     let mut pairs = containers.iter().zip(containers.iter().cycle().skip(1));
     pairs.try_for_each(|(from, to)| from.reaches(to.name(), TIMEOUT))
+}
+
+fn replace_agent(host: &Host, binary: &Path) -> anyhow::Result<()> {
+    install(host, binary)?;
+    host.stop_agent(Stop::Gracefully)?;
+    host.start_agent()
 }
 
 fn install(host: &Host, binary: &Path) -> anyhow::Result<()> {

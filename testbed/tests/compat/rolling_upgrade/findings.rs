@@ -3,9 +3,9 @@
 use std::{fs, net::TcpListener};
 
 use anyhow::ensure;
-use weft_testbed::{Lab, Stop, eventually, previous_release};
+use weft_testbed::{Lab, eventually, previous_release};
 
-use super::{TIMEOUT, install};
+use super::{TIMEOUT, install, replace_agent};
 
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]
@@ -18,9 +18,7 @@ fn both_releases_show_each_others_findings_once() -> anyhow::Result<()> {
     lab.form_cluster()?;
     lab.create_network("app")?;
 
-    install(upgraded, &current)?;
-    upgraded.stop_agent(Stop::Gracefully)?;
-    upgraded.start_agent()?;
+    replace_agent(upgraded, &current)?;
 
     let web = waiting.container("web")?;
     web.attach("app", "--service web")?;

@@ -15,10 +15,10 @@ use std::{
 use anyhow::{Context as _, ensure};
 use weft_test_support::server::Server;
 use weft_testbed::{
-    Container, Echo, Host, Lab, Stop, Upstream, eventually, in_network_namespace, previous_release,
+    Container, Echo, Host, Lab, Upstream, eventually, in_network_namespace, previous_release,
 };
 
-use super::{PORT, TIMEOUT, install};
+use super::{PORT, TIMEOUT, install, replace_agent};
 
 /// The address of a machine behind the forwarder.
 const LAN: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 50);
@@ -115,9 +115,7 @@ fn run_commands(host: &Host, output: &str, site: &str) -> anyhow::Result<()> {
 
 fn replace_agents(lab: &Lab, binary: &Path) -> anyhow::Result<()> {
     for host in lab.hosts() {
-        install(host, binary)?;
-        host.stop_agent(Stop::Gracefully)?;
-        host.start_agent()?;
+        replace_agent(host, binary)?;
     }
     lab.wait_all_alive(TIMEOUT)
 }

@@ -9,9 +9,9 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{By, Echo, Lab, Stop, eventually, pace, previous_release};
+use weft_testbed::{By, Echo, Lab, eventually, pace, previous_release};
 
-use super::{TIMEOUT, install};
+use super::{TIMEOUT, install, replace_agent};
 
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]
@@ -69,10 +69,8 @@ fn kernel_state_is_adopted_without_refusing_connections() -> anyhow::Result<()> 
                 }
                 anyhow::Ok(())
             });
-            let replaced = install(host, binary)
-                .and_then(|()| host.stop_agent(Stop::Gracefully))
-                .and_then(|()| host.start_agent())
-                .and_then(|()| host.weft("status --wait 30s")?.ok());
+            let replaced =
+                replace_agent(host, binary).and_then(|()| host.weft("status --wait 30s")?.ok());
             // The agent removes nothing from the kernel in its first 2 s.
             pace(Duration::from_secs(3));
             is_done.store(true, Ordering::Relaxed);

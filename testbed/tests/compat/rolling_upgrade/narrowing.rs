@@ -4,9 +4,9 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use weft_test_support::server::Server;
-use weft_testbed::{By, Echo, Lab, Stop, eventually, in_network_namespace, previous_release};
+use weft_testbed::{By, Echo, Lab, eventually, in_network_namespace, previous_release};
 
-use super::install;
+use super::replace_agent;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -100,9 +100,7 @@ fn rollback_widens_no_access() -> anyhow::Result<()> {
 
     for binary in [&previous, &current] {
         for host in [second, first] {
-            install(host, binary)?;
-            host.stop_agent(Stop::Gracefully)?;
-            host.start_agent()?;
+            replace_agent(host, binary)?;
             lab.wait_all_alive(TIMEOUT)?;
             CHANGES.iter().try_for_each(|command| host.weft(command)?.ok().map(drop))?;
             eventually(TIMEOUT, "the allowed connections work", || {

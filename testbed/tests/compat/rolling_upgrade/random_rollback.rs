@@ -18,11 +18,11 @@ use std::{
 use anyhow::{Context as _, ensure};
 use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use weft_testbed::{
-    Container, Engine as _, Host, Lab, Podman, Stop, eventually, in_network_namespace, pace,
+    Container, Engine as _, Host, Lab, Podman, eventually, in_network_namespace, pace,
     previous_release,
 };
 
-use super::{TIMEOUT, WARM_UP, install};
+use super::{TIMEOUT, WARM_UP, install, replace_agent};
 
 /// The name of each container, and the selectors that may match it. The label of container N publishes
 /// port 809N. Podman runs them on alternating hosts.
@@ -146,9 +146,7 @@ impl<'a> Site<'a> {
 
     fn switch_to(&self, hosts: &[Arc<Host>], binary: &Path) -> anyhow::Result<()> {
         for host in hosts {
-            install(host, binary)?;
-            host.stop_agent(Stop::Gracefully)?;
-            host.start_agent()?;
+            replace_agent(host, binary)?;
             self.lab.wait_all_alive(TIMEOUT)?;
         }
         pace(WARM_UP);

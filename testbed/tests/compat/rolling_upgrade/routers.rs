@@ -1,12 +1,12 @@
 //! Follows the changelog's step for backends whose route to their clients leads through a
 //! `weft.forward` container.
 
-use std::{fs, net::Ipv4Addr, path::Path};
+use std::{fs, net::Ipv4Addr};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{By, Container, Echo, Host, Lab, Stop, eventually, previous_release};
+use weft_testbed::{By, Container, Echo, Lab, eventually, previous_release};
 
-use super::{PORT, TIMEOUT, install};
+use super::{PORT, TIMEOUT, install, replace_agent};
 
 /// The address of a machine behind the router.
 const LAN: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 50);
@@ -54,12 +54,6 @@ fn snat_port_of_routed_backends_survives_upgrade_and_rollback() -> anyhow::Resul
     }
     lab.finish();
     Ok(())
-}
-
-fn replace_agent(host: &Host, binary: &Path) -> anyhow::Result<()> {
-    install(host, binary)?;
-    host.stop_agent(Stop::Gracefully)?;
-    host.start_agent()
 }
 
 /// Waits until the port of every host has led to every backend.
